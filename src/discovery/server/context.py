@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from discovery.acl.resolver import Identities
+from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
@@ -61,6 +63,8 @@ class GroupContext:
     blocking_queries: BlockingQueries
     dispatcher: Dispatcher
     lock_delays: LockDelays
+    identities: Identities
+    access: AccessOptions
     metrics: Metrics
     log: logging.Logger
     tasks: BackgroundTasks

@@ -331,6 +331,7 @@ class Server:
             store=self.store,
             blocking_queries=self.blocking_queries,
             identities=self.identities,
+            access=options.access,
             access_duty=AccessDuty(
                 replica=self.replica,
                 store=self.store,

@@ -1,6 +1,6 @@
 """RPC methods of the history."""
 
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext, ServerContext
 
 from .reading import endpoint
 from .recording import source
@@ -12,5 +12,5 @@ def install(server: ServerContext) -> endpoint.HistoryEndpoint:
     return endpoint.install(server)
 
 
-def install_key_reads(group: ServerContext) -> None:
+def install_key_reads(group: GroupContext) -> None:
     source.install_key_reads(group)

@@ -5,7 +5,7 @@ from typing import Final
 
 from discovery.server.access import keys
 from discovery.server.access.call import SELF_CHECKED, Rule
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext, ServerContext
 from discovery.state.store import StateStore
 
 from . import schema
@@ -28,7 +28,7 @@ def install(server: ServerContext) -> None:
         server.tasks.spawn(_prepare_first_visit(server.store, reader))
 
 
-def install_key_reads(group: ServerContext) -> None:
+def install_key_reads(group: GroupContext) -> None:
     reader = UiReader(group)
     group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
     group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)

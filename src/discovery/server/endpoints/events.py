@@ -22,7 +22,7 @@ from discovery.model.requests import (
 from discovery.model.service_rules import format_errors
 from discovery.server.access import keys
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select, when_selecting
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext, ServerContext
 from discovery.server.options import Gossip
 from discovery.tasks import in_batches
 
@@ -45,7 +45,7 @@ def install(server: ServerContext, gossip: Gossip) -> None:
     install_changes(server)
 
 
-def install_changes(server: ServerContext) -> None:
+def install_changes(server: GroupContext) -> None:
     """Add the method of the event stream, which every Raft group with keys has."""
     server.add_endpoint(
         methods.INTERNAL_CHANGES,
@@ -91,7 +91,7 @@ def _check_keyring(call: Call) -> None:
     call.require(KEYRING, READ if call.request.operation == "list" else WRITE)
 
 
-async def _get_changes(server: ServerContext, request: ChangesRequest) -> ChangesReply:
+async def _get_changes(server: GroupContext, request: ChangesRequest) -> ChangesReply:
     result = (await server.blocking_queries.run_request(request, lambda: server.store.changes(request))).value
     index = result.index or 1
     former = server.store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None

@@ -16,7 +16,7 @@ from discovery.features.history import records as r
 from discovery.model.query import Topic
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, DirEntry, HealthCheck, Node, NodeService
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state import catalog
 from discovery.state.change_feed import Transition
@@ -32,11 +32,11 @@ _KEY_POLL_SECONDS: Final = 0.2
 _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
 
-def install_catalog_read(server: ServerContext) -> None:
+def install_catalog_read(server: GroupContext) -> None:
     server.add_endpoint(r.HISTORY_CATALOG_CHANGES, ChangeSource(server).read_catalog, rule=_require(server, _check_catalog))
 
 
-def install_key_reads(group: ServerContext) -> None:
+def install_key_reads(group: GroupContext) -> None:
     source = ChangeSource(group)
     group.add_endpoint(r.HISTORY_KEY_CHANGES, source.read_keys, rule=_require(group, _check_prefixes))
     group.add_endpoint(r.HISTORY_KEY_VALUES, source.list_keys, rule=_require(group, _check_prefixes))
@@ -44,9 +44,9 @@ def install_key_reads(group: ServerContext) -> None:
     group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
 
 
-def _require(group: ServerContext, check: Callable[[Call], None]) -> Rule:
+def _require(group: GroupContext, check: Callable[[Call], None]) -> Rule:
     """Return the rule for client agents. It refuses a token that cannot read everything, so that no row is missing silently."""
-    return Rule() if group.options.access.report_only else Rule(check=check)
+    return Rule() if group.access.report_only else Rule(check=check)
 
 
 def _check_catalog(call: Call) -> None:
@@ -65,7 +65,7 @@ def _check_prefixes(call: Call) -> None:
 class ChangeSource:
     """Changes in the store of one server, without a check of permissions."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: GroupContext) -> None:
         self._server = server
         self._store = server.store
         self._long_reads = LongReadLimit()

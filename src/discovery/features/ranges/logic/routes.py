@@ -8,6 +8,7 @@ from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.spans import MAIN, Ownership, Span, is_within_key_group, join_spans, key_group, subtract_span
 from discovery.model import methods
 from discovery.model.errors import ACROSS_KEY_GROUPS, InvalidRequest
+from discovery.model.feature import KeyRead
 from discovery.model.go_text import go_quote
 from discovery.model.methods import Method
 from discovery.model.requests import TxnKVOp, TxnOp
@@ -58,6 +59,17 @@ class Routes:
             return self.find_owner(get_key(method, request))
         owners = self.find_owners(get_key(method, request))
         return next(iter(owners)) if len(owners) == 1 else None
+
+    def find_reader(self, read: KeyRead, request: Any) -> int | None:
+        """Return the group that executes a request for a `KeyRead`. None: each of `find_owners` does."""
+        prefix = read.get_prefix(request)
+        if prefix is None:
+            return MAIN
+        if read.merge is not None:
+            owners = self.find_owners(prefix)
+            return next(iter(owners)) if len(owners) == 1 else None
+        ranged = self.table.find_prefix(prefix)
+        return self.find_owner(prefix) if ranged and is_within_key_group(ranged.prefix, ranged.depth, prefix) else MAIN
 
     def describe(self, group: int) -> str:
         """Return the name of a group for error messages."""

@@ -24,6 +24,7 @@ from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.spans import MAIN, Ownership, Span, join_spans
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
+from discovery.model.feature import KeyRead
 from discovery.model.go_text import go_quote
 from discovery.model.methods import Method
 from discovery.model.query import reduce_wait
@@ -70,14 +71,20 @@ class Router:
     """Executes the methods in `ROUTED_METHODS`, and waits up to `hold_seconds` for groups that do not serve a key.
 
     A request for a single group is checked there. One for several groups passes through `divide`, which must check its token.
+    It also executes the methods of `key_reads`, whose token each group checks.
     """
 
     def __init__(
-        self, groups: Groups, hold_seconds: float, divide: Divide = lambda execute, method, request: execute(method, request)
+        self,
+        groups: Groups,
+        hold_seconds: float,
+        divide: Divide = lambda execute, method, request: execute(method, request),
+        key_reads: Sequence[KeyRead] = (),
     ) -> None:
         self._groups = groups
         self._hold_seconds = hold_seconds
         self._divide = divide
+        self._key_reads = {read.method: read for read in key_reads}
         self._routes = Routes(groups.table)
 
     @property
@@ -87,11 +94,19 @@ class Router:
             self._routes = Routes(self._groups.table)
         return self._routes
 
+    def find_group(self, routes: Routes, method: Method[Any, Any], request: Any) -> int | None:
+        """Return the group that executes a request. None: it concerns several. Raises `InvalidRequest`."""
+        read = self._key_reads.get(method)
+        return routes.find_group(method, request) if read is None else routes.find_reader(read, request)
+
     async def execute(self, method: Method[Any, Any], request: Any) -> Any:
         """Return the reply to a request. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
 
         async def attempt(routes: Routes, request: Any) -> Any:
-            group = routes.find_group(method, request)
+            group = self.find_group(routes, method, request)
+            if group is None and (read := self._key_reads.get(method)) and read.merge:
+                owners = routes.find_owners(read.get_prefix(request) or "")
+                return read.merge(request, list((await self._call_all(routes, method, dict.fromkeys(owners, request))).values()))
             if group is None:
                 return await self._divide(self._execute_divided, method, request)
             try:

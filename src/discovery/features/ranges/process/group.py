@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
@@ -18,7 +19,7 @@ from discovery.raft.messages import Configuration, Server
 from discovery.server.access.call import OPEN
 from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
-from discovery.server.endpoints import kv
+from discovery.server.endpoints import events, kv
 from discovery.server.endpoints.direct_keys import ServerKeys
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.server.execution.dispatch import Dispatcher
@@ -164,6 +165,8 @@ class RunningReplica:
             store=store,
             blocking_queries=blocking_queries,
             dispatcher=dispatcher,
+            identities=host.identities,
+            access=settings.access,
             metrics=metrics,
             log=log,
             tasks=tasks,
@@ -174,6 +177,10 @@ class RunningReplica:
             lock_delays=LockDelays(replica, store),
         )
         kv.install(group, lambda command: group.prepare(command))
+        events.install_changes(group)
+        for feature in store.schema.features:
+            if feature.key_reads:
+                import_module(f"{feature.package}.rpc").install_key_reads(group)
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
         self.keys = ServerKeys(group, used_guard, link)
         self._duties.add(

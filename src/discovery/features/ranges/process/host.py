@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -55,7 +56,7 @@ class ReplicaHost:
         self._server_hosts: set[str] = set()
         self._assigned: frozenset[int] = frozenset()
         self._changed = asyncio.Event()
-        self._schema = Schema([FEATURE])
+        self._schema = Schema([FEATURE, *(import_module(package).FEATURE for package in settings.key_readers)])
         self._directories = Directories(Path(settings.directory))
         self._tasks = BackgroundTasks()
         self._runs: dict[int, asyncio.Task[None]] = {}

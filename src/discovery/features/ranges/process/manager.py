@@ -213,6 +213,7 @@ class ProcessManager:
             limits=self._agent_options.limits,
             access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
             certificates=Certificates(tls.options, tls.version, tls.trusted) if tls else Certificates(TlsOptions(), 0, ""),
+            key_readers=tuple(feature.package for feature in self._server.store.schema.features if feature.key_reads),
         )
 
 

@@ -38,6 +38,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     limits: Limits
     access: AccessOptions
     certificates: Certificates
+    key_readers: tuple[str, ...] = ()
+    """Packages of the features that have `key_reads`."""
 
 
 class Assignment(msgspec.Struct, frozen=True, tag=True):

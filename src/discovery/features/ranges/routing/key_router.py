@@ -14,6 +14,7 @@ from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.spans import MAIN
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
+from discovery.model.feature import KeyRead
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
@@ -94,20 +95,19 @@ class AgentGroups:
 
 
 class RangeRouter:
-    """Implementation of `model.delegate.KeyRouter`. `hold_seconds` and `divide` are those of `logic.routing.Router`."""
+    """Implementation of `model.delegate.KeyRouter`. All arguments but `groups` are those of `logic.routing.Router`."""
 
-    methods: Final = frozenset(ROUTED_METHODS)
-
-    def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide) -> None:
+    def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide, key_reads: Sequence[KeyRead] = ()) -> None:
+        self.methods: Final = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
         self._ranges = groups.ranges
-        self._router = Router(groups, hold_seconds, divide)
+        self._router = Router(groups, hold_seconds, divide, key_reads)
 
     def find_group(self, key: str) -> int:
         return self._router.routes.find_owner(key)
 
     def takes(self, method: Method[Any, Any], request: Any) -> bool:
         try:
-            return self._router.routes.find_group(method, request) != MAIN
+            return self._router.find_group(self._router.routes, method, request) != MAIN
         except InvalidRequest:
             # `call` reports it.
             return True

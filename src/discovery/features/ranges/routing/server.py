@@ -21,7 +21,7 @@ def install(server: ServerContext) -> None:
         return (await dispatcher.execute_in_group(method, request)).reply
 
     groups = AgentGroups(lambda: server.store.feature(State).table, call_main, server.dialer, server.members, options.datacenter)
-    dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access)
+    dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access, server.store.schema.key_reads)
     server.tasks.spawn(_close_at_stop(groups))
     parts.install(server)
     # The table has parts of keys, so only agents may read it.

@@ -190,7 +190,11 @@ class State(FeatureState):
             delays=owner.delays,
         )
         rows = [row] if owner.status.move_id or owner.max_size else []
-        sections = {"range_group": lambda: rows, "range_changed_keys": lambda: changed, "range_loaded_rows": loaded.rows}
+        sections: dict[str, Rows] = {
+            "range_group": lambda: rows,
+            "range_changed_keys": lambda: changed,
+            "range_loaded_rows": loaded.rows,
+        }
         return {**super().capture()[0], **sections}, [loaded]
 
     def load(self, section: str, rows: list[Any]) -> None:

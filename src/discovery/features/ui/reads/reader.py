@@ -14,7 +14,7 @@ from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.model.records import DirEntry
 from discovery.model.requests import QueryMeta, QueryOptions
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
@@ -70,8 +70,8 @@ def _to_lower(text: str) -> str:
 
 
 class UiReader:
-    def __init__(self, server: ServerContext) -> None:
-        access = server.options.access
+    def __init__(self, server: GroupContext) -> None:
+        access = server.access
         self._replica = server.replica
         self._store = server.store
         self._blocking_queries = server.blocking_queries
