@@ -175,3 +175,27 @@ groups:
     annotations:
       summary: A backup is more than 15 minutes late
       description: Check that the server has a leader, and read its log.
+  - alert: DiscoveryRangeUnavailable
+    expr: '{__name__=~"consul_(.+_)?ranges_without_leader"} > 0'
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: A range has no leader, so its keys are unavailable
+      description: Start the servers that "discovery range list" shows for it.
+  - alert: DiscoveryRangeUnhealthy
+    expr: '{__name__=~"consul_(.+_)?ranges_unhealthy"} > 0'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A replica of a range has failed or is behind its leader
+      description: Find it with "discovery range list". Start its server, or add one for the replacement.
+  - alert: DiscoveryRangeFilling
+    expr: '{__name__=~"consul_(.+_)?ranges_max_size_usage"} > 0.9'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A range uses more than 90% of its size limit
+      description: Delete keys, or raise the limit with "discovery range update".

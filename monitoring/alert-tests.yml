@@ -354,6 +354,45 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryHistoryStopped",instance="bad"}'
       value: 1
+- name: DiscoveryRangeUnavailable
+  interval: 1m
+  input_series:
+  - series: consul_ranges_without_leader{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_ranges_without_leader{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRangeUnavailable",instance="bad"}'
+      value: 1
+- name: DiscoveryRangeUnhealthy
+  interval: 1m
+  input_series:
+  - series: consul_ranges_unhealthy{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_ranges_unhealthy{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRangeUnhealthy",instance="bad"}'
+      value: 1
+- name: DiscoveryRangeFilling
+  interval: 1m
+  input_series:
+  - series: consul_ranges_max_size_usage{job="discovery",instance="bad"}
+    values: 0.95+0x30
+  - series: consul_ranges_max_size_usage{job="discovery",instance="good"}
+    values: 0.5+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRangeFilling",instance="bad"}'
+      value: 1
 - name: DiscoveryBackupFailing
   interval: 1m
   input_series:

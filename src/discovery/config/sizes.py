@@ -14,3 +14,9 @@ def parse_size(text: str) -> int:
     if match is None or match[2] not in _BYTES_BY_UNIT:
         raise ValueError(f'expected a number and one of the units {", ".join(_UNITS)}, such as "1GiB"')
     return int(float(match[1]) * _BYTES_BY_UNIT[match[2]])
+
+
+def format_size(size: int) -> str:
+    """Return a number of bytes for people, rounded, in a form that `parse_size` accepts."""
+    unit = next((unit for unit in ("GiB", "MiB", "KiB") if size >= _UNITS[unit]), "B")
+    return f"{size / _UNITS[unit]:.1f}".removesuffix(".0") + unit

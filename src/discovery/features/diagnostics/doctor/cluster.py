@@ -11,6 +11,7 @@ from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
 
 from .findings import Finding, Findings, Level, format_names
+from .ranges import check_ranges
 from .target import Target
 
 _CHECK_JOIN: Final = (
@@ -60,6 +61,7 @@ def check_raft(target: Target) -> Findings:
         yield Finding(Level.OK, f"The leader is {leader}.")
         yield from _check_commits(target)
         yield from _check_health(target.client.get("/v1/operator/autopilot/health", accept=(200, 429)).json())
+        yield from check_ranges(target.client)
     else:
         yield _explain_missing_leader(target)
 

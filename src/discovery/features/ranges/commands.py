@@ -1,0 +1,269 @@
+"""`range`: ranged prefixes of the KV store, and the replicas of their ranges."""
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from discovery.cli.action import Action, Group
+from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
+from discovery.cli.endpoint import SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
+from discovery.cli.terminal import Progress
+from discovery.cli.values import require_arguments
+from discovery.config.sizes import format_size, parse_size
+
+from .control import DEFAULT_REPLICAS, READY, PrefixStatus, RangeList, RangeStatus
+
+_PATH: Final = "/v1/operator/range"
+_POLL_SECONDS: Final = 0.25
+_OUTAGE_SECONDS: Final = 60.0
+"""Time for which a waiting command tolerates failed requests, as during an election."""
+_CONFIRMATION: Final = "yes"
+
+
+def _read_list(client: Client) -> RangeList:
+    try:
+        return msgspec.json.decode(client.get(f"{_PATH}/list").body, type=RangeList)
+    except msgspec.DecodeError as error:
+        raise RequestError(f"unexpected response: {error}") from None
+
+
+def _find_prefix(status: RangeList, prefix: str) -> PrefixStatus | None:
+    return next((each for each in status.prefixes if each.prefix == prefix), None)
+
+
+def _wait(args: Arguments, activity: str, describe_rest: Callable[[], str]) -> bool:
+    """Wait until `describe_rest` returns an empty text, and show the others. Return False if the command must not wait."""
+    if args.flag("detach"):
+        return False
+    with Progress(activity) as progress, error_context("Error waiting for the servers, which continue without this command"):
+        answered_at = time.monotonic()
+        while True:
+            try:
+                if not (rest := describe_rest()):
+                    return True
+                answered_at = time.monotonic()
+            except RequestError as error:
+                is_final = isinstance(error, StatusError) and error.status in (400, 403, 404)
+                if is_final or time.monotonic() - answered_at > _OUTAGE_SECONDS:
+                    raise
+                rest = str(error)
+            progress.activity = escape_unprintable(f"{activity}: {rest}")
+            time.sleep(_POLL_SECONDS)
+
+
+# --- Prefixes ---
+
+
+def _read_prefix(args: Arguments) -> str:
+    require_arguments(1, args.positional, "Missing PREFIX argument")
+    return args.positional[0]
+
+
+def _read_settings(args: Arguments) -> dict[str, int]:
+    settings = {"Replicas": args.number("replicas")} if "replicas" in args.explicit else {}
+    if "max-size" in args.explicit:
+        text = args.text("max-size")
+        try:
+            settings["MaxSize"] = 0 if text == "0" else parse_size(text)
+        except ValueError as error:
+            raise CommandError(f'Invalid -max-size "{text}": {error}') from None
+    return settings
+
+
+def _describe_ranges(status: RangeList, prefix: str) -> str:
+    ranges = [each for each in status.ranges if each.prefix == prefix]
+    return "; ".join(f"range {each.id}: {each.state}, {each.keys:,} keys" for each in ranges) or "waiting for the leader"
+
+
+def _create(args: Arguments) -> None:
+    prefix, client = _read_prefix(args), create_client(args)
+
+    def describe_rest() -> str:
+        status = _read_list(client)
+        if not (found := _find_prefix(status, prefix)):
+            raise CommandError(f'Error creating range: "{prefix}" was deleted meanwhile. Its keys are in the main group.')
+        return "" if found.state == READY else _describe_ranges(status, prefix)
+
+    with error_context("Error creating range"):
+        client.post(f"{_PATH}/prefix/{prefix}", _read_settings(args))
+    is_done = _wait(args, "Moving keys into the range", describe_rest)
+    text = f'The keys under "{prefix}" {"are in" if is_done else "are moving into"} a range'
+    print_result(args, text, {"Prefix": prefix, "Done": is_done})
+
+
+def _update(args: Arguments) -> None:
+    prefix = _read_prefix(args)
+    if not (settings := _read_settings(args)):
+        raise CommandError("Nothing to update: pass -replicas or -max-size")
+    with error_context("Error updating range"):
+        create_client(args).put(f"{_PATH}/prefix/{prefix}", settings)
+    print_result(args, f'Updated the settings of "{prefix}"', {"Prefix": prefix} | settings)
+
+
+def _delete(args: Arguments) -> None:
+    prefix, client = _read_prefix(args), create_client(args)
+
+    def describe_rest() -> str:
+        status = _read_list(client)
+        return _describe_ranges(status, prefix) if _find_prefix(status, prefix) else ""
+
+    with error_context("Error deleting range"):
+        client.delete(f"{_PATH}/prefix/{prefix}")
+    is_done = _wait(args, "Moving keys into the main group", describe_rest)
+    text = f'The keys under "{prefix}" {"are in" if is_done else "are moving into"} the main group'
+    print_result(args, text, {"Prefix": prefix, "Done": is_done})
+
+
+# --- List ---
+
+
+def _list(args: Arguments) -> None:
+    with error_context("Error listing ranges"):
+        status = _read_list(create_client(args))
+    print_result(args, _format_list(status), msgspec.to_builtins(status))
+
+
+def _format_list(status: RangeList) -> str:
+    header = ["ID", "Start", "End", "Keys", "Size", "Limit", "Writes/s", "Leader", "Replicas", "State"]
+    rows = [_format_range(each, _find_prefix(status, each.prefix)) for each in status.ranges]
+    lines = [format_table([header, *(list(map(escape_unprintable, row)) for row in rows)])] if rows else []
+    placed = {each.prefix for each in status.ranges}
+    notes = [f'"{each.prefix}" has no range yet' for each in status.prefixes if each.prefix not in placed]
+    notes += [f"Drained servers: {', '.join(status.draining)}"] if status.draining else []
+    return "\n".join([*lines, *map(escape_unprintable, notes)]) or "No ranges: all keys are in the main group"
+
+
+def _format_range(row: RangeStatus, prefix: PrefixStatus | None) -> list[str]:
+    return [
+        str(row.id),
+        row.start,
+        row.end or "(end)",
+        str(row.keys),
+        format_size(row.size),
+        format_size(prefix.max_size) if prefix and prefix.max_size else "-",
+        f"{row.write_rate:.0f}",
+        row.leader or "-",
+        " ".join(f"{each.server}({each.zone})" if each.zone else each.server for each in row.replicas),
+        row.state,
+    ]
+
+
+# --- Replicas ---
+
+
+def _drain(args: Arguments) -> None:
+    require_arguments(1, args.positional, "Missing SERVER argument")
+    client, path = create_client(args), f"{_PATH}/drain/{args.positional[0]}"
+    with error_context("Error draining server"):
+        server = (client.delete if args.flag("cancel") else client.put)(path).json()["Server"]
+    if args.flag("cancel"):
+        print_result(args, f"{server} may hold replicas again", {"Server": server, "Done": True})
+        return
+
+    def describe_rest() -> str:
+        # The next request would start the drain again.
+        if server not in _read_list(client).draining:
+            raise CommandError(f"Error draining server: the drain of {server} was cancelled")
+        reply = client.put(path).json()
+        return f"ranges {', '.join(map(str, reply['Remaining']))} {reply['Obstacle']}".strip() if reply["Remaining"] else ""
+
+    is_done = _wait(args, f"Moving replicas away from {server}", describe_rest)
+    text = f"{server} holds no replicas" if is_done else f"The replicas are moving away from {server}"
+    print_result(args, text, {"Server": server, "Done": is_done})
+
+
+def _recover(args: Arguments) -> None:
+    if "id" not in args.explicit:
+        raise CommandError('Missing -id: pass the ID of a range from "range list"')
+    client, range_id = create_client(args), args.number("id")
+
+    def read_range() -> RangeStatus:
+        if found := next((each for each in _read_list(client).ranges if each.id == range_id), None):
+            return found
+        raise CommandError(f'Error recovering range: there is no range {range_id}. "range list" shows the IDs.')
+
+    def describe_rest() -> str:
+        row = read_range()
+        return "" if row.leader else row.state
+
+    with error_context("Error recovering range"):
+        _confirm(args, read_range())
+        server = client.post(f"{_PATH}/recover/{range_id}").json()["Server"]
+    is_done = _wait(args, f"Recovering range {range_id}", describe_rest)
+    print_result(
+        args, f"Range {range_id} continues from its replica on {server}", {"ID": range_id, "Server": server, "Done": is_done}
+    )
+
+
+def _confirm(args: Arguments, row: RangeStatus) -> None:
+    if args.flag(_CONFIRMATION):
+        return
+    if is_json(args):
+        raise CommandError("Error recovering range: -format=json allows no confirmation, so -yes is required")
+    print(escape_unprintable(f'Range {row.id} has the keys from "{row.start}". Its state is: {row.state}.'))
+    print("It will continue from the surviving replica with the newest log. Writes that only the others have stored are lost.")
+    print(f'Type "{_CONFIRMATION}" if the other replicas will never return: ', end="", flush=True)
+    if sys.stdin.readline().strip() != _CONFIRMATION:
+        raise CommandError("Nothing was changed")
+
+
+_FLAGS: Final = (*(flag for flag in SERVER_FLAGS if flag.name != "stale"), FORMAT)
+_DETACH: Final = Flag("detach", FlagType.BOOL, "Whether to return at once. The servers continue in any case.")
+_REPLICAS: Final = Flag("replicas", FlagType.UINT, "Number of servers that store the keys. Three survive one failure, five two.")
+_MAX_SIZE: Final = Flag(
+    "max-size",
+    help="Size of keys and values, such as 8GiB, above which writes that add data fail. 0 means no limit.",
+    metavar="size",
+)
+
+RANGE: Final = Group(
+    "range",
+    "Moves prefixes of the KV store into Raft groups of their own",
+    {
+        "create": Action(
+            "range create [options] PREFIX",
+            "Moves the keys under a prefix into a range",
+            _create,
+            (*_FLAGS, _REPLICAS._replace(default=DEFAULT_REPLICAS), _MAX_SIZE, _DETACH),
+            "PREFIX ends with a slash. Clients can use the keys meanwhile. Afterwards, a transaction that has one of these keys "
+            "cannot have other keys. The first use ends the possibility of a rollback to a release without ranges.",
+        ),
+        "list": Action("range list [options]", "Lists the ranges with their replicas and state", _list, _FLAGS),
+        "update": Action(
+            "range update [options] PREFIX", "Changes the settings of a ranged prefix", _update, (*_FLAGS, _REPLICAS, _MAX_SIZE)
+        ),
+        "delete": Action(
+            "range delete [options] PREFIX",
+            "Moves the keys of a ranged prefix back into the main group",
+            _delete,
+            (*_FLAGS, _DETACH),
+            "No key is deleted. Every server needs enough memory for them.",
+        ),
+        "drain": Action(
+            "range drain [options] SERVER",
+            "Moves all replicas away from a server",
+            _drain,
+            (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow replicas there again.", excludes=("detach",))),
+            "SERVER is a name or a node ID.",
+        ),
+        "recover": Action(
+            "range recover [options]",
+            "Continues a range after the permanent loss of most of its replicas",
+            _recover,
+            (
+                *_FLAGS,
+                Flag("id", FlagType.UINT, "ID of the range."),
+                Flag(_CONFIRMATION, FlagType.BOOL, "Whether to skip the confirmation."),
+                _DETACH,
+            ),
+            "Acknowledged writes may be lost. If the failed servers can return, start them instead.",
+        ),
+    },
+    examples=("range create -max-size=8GiB vault/", "range list", "range delete vault/"),
+)

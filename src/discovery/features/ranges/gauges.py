@@ -1,0 +1,22 @@
+"""Metrics for the health of all ranges. The main leader reports them; on other servers they are 0."""
+
+from collections.abc import Callable
+
+from discovery.telemetry import Metrics
+
+from .control import RangeList
+
+
+def install(metrics: Metrics, read_status: Callable[[], RangeList]) -> None:
+    """Compute the gauges from `read_status` when they are read. It returns an empty list unless this server leads."""
+    metrics.ranges_count.read = lambda: len(read_status().ranges)
+    metrics.ranges_unhealthy.read = lambda: sum(not each.healthy for each in read_status().ranges)
+    metrics.ranges_without_leader.read = lambda: sum(not each.leader for each in read_status().ranges)
+    metrics.ranges_failure_tolerance.read = lambda: min((each.failure_tolerance for each in read_status().ranges), default=0)
+    metrics.ranges_size_bytes.read = lambda: sum(each.size for each in read_status().ranges)
+    metrics.ranges_max_size_usage.read = lambda: _find_highest_usage(read_status())
+
+
+def _find_highest_usage(status: RangeList) -> float:
+    limits = {each.prefix: each.max_size for each in status.prefixes if each.max_size}
+    return max((each.size / limits[each.prefix] for each in status.ranges if each.prefix in limits), default=0.0)

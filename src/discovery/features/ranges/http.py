@@ -1,0 +1,113 @@
+"""`/v1/operator/range/`: ranged prefixes, and the ranges that store their keys."""
+
+from typing import Final
+
+from discovery.http.endpoints.access import server_decides
+from discovery.http.openapi.operation import COMMON, documented
+from discovery.http.request.context import DONE, RequestContext
+from discovery.http.request.json_body import Decoder
+from discovery.http.request.query_string import parse_uint
+from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
+from discovery.model.records import Record
+from discovery.model.requests import DCSpecificRequest
+
+from . import control
+
+_MISSING_PREFIX: Final = "Missing prefix"
+
+
+class PrefixSettings(Record, frozen=True, kw_only=True):
+    """Settings of a ranged prefix. A missing one has its default, or stays as it is. `MaxSize` is in bytes; 0 means no limit."""
+
+    replicas: int | None = None
+    max_size: int | None = None
+
+
+_settings_body: Final = Decoder(PrefixSettings)
+
+
+@documented("Lists the ranged prefixes, and the ranges with their replicas and health.", params=COMMON, reply=control.RangeList)
+async def list_ranges(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(control.RANGE_LIST, DCSpecificRequest(**context.request_fields())))
+
+
+@documented("Starts to move the keys under a prefix into a range.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
+async def create_ranged_prefix(context: RequestContext) -> Reply:
+    prefix, settings = context.require_subpath(_MISSING_PREFIX), await context.decode_body(_settings_body)
+    request = control.CreateRequest(
+        prefix=prefix,
+        replicas=control.DEFAULT_REPLICAS if settings.replicas is None else settings.replicas,
+        max_size=settings.max_size or 0,
+        **context.request_fields(),
+    )
+    await context.call(control.RANGE_CREATE, request)
+    return DONE
+
+
+@documented("Changes the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
+async def update_ranged_prefix(context: RequestContext) -> Reply:
+    prefix, settings = context.require_subpath(_MISSING_PREFIX), await context.decode_body(_settings_body)
+    request = control.UpdateRequest(
+        prefix=prefix, replicas=settings.replicas, max_size=settings.max_size, **context.request_fields()
+    )
+    await context.call(control.RANGE_UPDATE, request)
+    return DONE
+
+
+@documented("Starts to move the keys under a ranged prefix back into the main group.", subpath="{prefix}", params=COMMON)
+async def delete_ranged_prefix(context: RequestContext) -> Reply:
+    request = control.DeleteRequest(prefix=context.require_subpath(_MISSING_PREFIX), **context.request_fields())
+    await context.call(control.RANGE_DELETE, request)
+    return DONE
+
+
+@documented(
+    "Starts to move all replicas away from a server, and lists those that remain.",
+    subpath="{node}",
+    params=COMMON,
+    reply=control.DrainReply,
+)
+async def drain_server(context: RequestContext) -> Reply:
+    return await _set_draining(context, cancel=False)
+
+
+@documented("Allows replicas on a drained server again.", subpath="{node}", params=COMMON, reply=control.DrainReply)
+async def cancel_server_drain(context: RequestContext) -> Reply:
+    return await _set_draining(context, cancel=True)
+
+
+async def _set_draining(context: RequestContext, *, cancel: bool) -> Reply:
+    request = control.DrainRequest(server=context.require_subpath("Missing server"), cancel=cancel, **context.request_fields())
+    return context.json_reply(await context.call(control.RANGE_DRAIN, request))
+
+
+@documented(
+    "Continues a range from a surviving replica after the loss of a majority. Writes may be lost.",
+    subpath="{id}",
+    params=COMMON,
+    reply=control.RecoverReply,
+)
+async def recover_range(context: RequestContext) -> Reply:
+    request = control.RecoverRequest(id=parse_uint(context.require_subpath("Missing range ID")), **context.request_fields())
+    return context.json_reply(await context.call(control.RANGE_RECOVER, request))
+
+
+_CHANGE_SERVERS: Final = ("/v1/operator/raft/peer",)
+
+ROUTES: Final = (
+    Route("/v1/operator/range/list", {"GET": list_ranges}, server_decides, originals=("/v1/operator/raft/configuration",)),
+    Route(
+        "/v1/operator/range/prefix/",
+        {"POST": create_ranged_prefix, "PUT": update_ranged_prefix, "DELETE": delete_ranged_prefix},
+        server_decides,
+        originals=_CHANGE_SERVERS,
+    ),
+    Route(
+        "/v1/operator/range/drain/",
+        {"PUT": drain_server, "DELETE": cancel_server_drain},
+        server_decides,
+        originals=_CHANGE_SERVERS,
+    ),
+    Route("/v1/operator/range/recover/", {"POST": recover_range}, server_decides, originals=_CHANGE_SERVERS),
+)
