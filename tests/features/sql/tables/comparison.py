@@ -33,6 +33,7 @@ QUERIES = {
     "sessions": "SELECT id, node, node_checks FROM sessions",
     "members": "SELECT name, address, port FROM members",
     "servers": "SELECT node, id, address, leader, voter FROM servers",
+    "ranges": "SELECT id, prefix FROM ranges",
     "intentions": "SELECT source, destination, action, precedence FROM intentions",
     "check_history": "SELECT time, index, node, check_id, status, output, action FROM check_history",
     "catalog_history": "SELECT time, index, kind, action, node, service FROM catalog_history",
@@ -201,6 +202,9 @@ class _HttpTables:
     def servers(self) -> Rows:
         servers = self._get("/v1/operator/raft/configuration")["Servers"]
         return (_pick(server, "Node ID Address Leader Voter") for server in servers)
+
+    def ranges(self) -> Rows:
+        return (_pick(row, "ID Prefix") for row in self._get("/v1/operator/range/list")["Ranges"])
 
     def intentions(self) -> Rows:
         return (_pick(each, "SourceName DestinationName Action Precedence") for each in self._get("/v1/connect/intentions"))

@@ -43,7 +43,10 @@ def test_each_table_equals_http_for_random_policies(own_agent: SqlAgent) -> None
     assert QUERIES.keys() == TABLES.keys() - {"sql_status"}
     with own_agent.connect() as connection:
         wait_for_equality(own_agent, connection, MANAGEMENT_TOKEN, QUERIES)
-    until(lambda: all(own_agent.query(QUERIES[table]) for table in QUERIES.keys() - {"history_gaps"}), "rows in each table")
+    until(
+        lambda: all(own_agent.query(QUERIES[table]) for table in QUERIES.keys() - {"history_gaps", "ranges"}),
+        "rows in each table",
+    )
     comparison.compare_random_policies(own_agent, range(3))
 
 

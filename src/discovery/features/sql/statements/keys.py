@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from discovery.cli.bulk_keys import decode_pairs, decode_value, key_path, read_pairs
 from discovery.cli.client import Client, RequestError, StatusError
-from discovery.model.errors import is_client_status
+from discovery.model.errors import ACROSS_KEY_GROUPS, is_client_status
 
 from ..errors import SqlError, State
 
@@ -77,13 +77,14 @@ def read_keys(client: Client, keys: Sequence[str]) -> list[Entry]:
 
 
 def _read_batch(client: Client, keys: Sequence[str]) -> list[dict[str, Any]]:
-    """Read keys at one moment, if the agent accepts a transaction from this client."""
+    """Read keys at one moment, if the agent accepts this transaction from this client."""
     operations = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in keys]
     try:
         return [result["KV"] for result in client.put("/v1/txn", operations, {"stale": client.stale}).json()["Results"] or ()]
     except StatusError as error:
         # `allow_write_http_from` refuses every PUT, even one that only reads.
-        if error.status != HTTPStatus.FORBIDDEN or "ACL not found" in error.text:
+        is_put_refused = error.status == HTTPStatus.FORBIDDEN and "ACL not found" not in error.text
+        if not is_put_refused and ACROSS_KEY_GROUPS not in error.text:
             raise
     return [pair for key in keys for pair in decode_pairs(client.get(key_path(key), accept=(200, 403, 404)))]
 
@@ -136,6 +137,9 @@ def _translate_refusal(errors: Sequence[Mapping[str, Any]], operations: Sequence
 def _translate(error: RequestError) -> SqlError:
     if isinstance(error, StatusError):
         match error.status:
+            case HTTPStatus.BAD_REQUEST if ACROSS_KEY_GROUPS in error.text:
+                hint = "Nothing has changed. Change the keys of each ranged prefix in a transaction of their own."
+                return SqlError(State.FEATURE_NOT_SUPPORTED, error.text, hint)
             case HTTPStatus.BAD_REQUEST:
                 return SqlError(State.INVALID_PARAMETER_VALUE, error.text)
             case HTTPStatus.FORBIDDEN:

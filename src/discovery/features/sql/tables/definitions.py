@@ -52,6 +52,11 @@ def _read_servers(client: Client) -> list[Record]:
     return client.get("/v1/operator/raft/configuration").json()["Servers"] or []
 
 
+def _read_ranges(client: Client) -> list[Record]:
+    ranges: list[Record] = client.get("/v1/operator/range/list").json()["Ranges"]
+    return ranges
+
+
 def _read_gaps(client: Client) -> list[Record]:
     """Return all gaps. They are few, and the last one may have grown."""
     gaps: list[Record] = []
@@ -155,6 +160,21 @@ TABLES: Final[Mapping[str, Table]] = {
         leader=(SqlType.BOOL, itemgetter("Leader")),
         voter=(SqlType.BOOL, itemgetter("Voter")),
         last_index=_index("LastIndex"),
+    ),
+    "ranges": _define(
+        _read_ranges,
+        id=_index("ID"),
+        prefix=_text("Prefix"),
+        start_key=_text("Start"),
+        end_key=_text_or_null("End"),
+        keys=_index("Keys"),
+        size=_index("Size"),
+        write_rate=(SqlType.FLOAT8, itemgetter("WriteRate")),
+        leader=_text_or_null("Leader"),
+        replicas=(_TEXTS, lambda row: [replica["Server"] for replica in row["Replicas"]]),
+        state=_text("State"),
+        healthy=(SqlType.BOOL, itemgetter("Healthy")),
+        failure_tolerance=(_INT4, itemgetter("FailureTolerance")),
     ),
     "intentions": _define(
         _read_list("/v1/connect/intentions"),
