@@ -89,6 +89,7 @@ nav:
       - Maintain:
           - monitoring.md
           - backups.md
+          - ranges.md
           - upgrading.md
           - troubleshooting.md
   - Reference:
