@@ -13,6 +13,7 @@ from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
 from discovery.features.mesh import schema as mesh
 from discovery.features.ranges import schema as ranges
+from discovery.features.ranges.backup_schema import RemoveRetired, Retire
 from discovery.features.ranges.spans import Ownership, span_of
 from discovery.model import acl as a
 from discovery.model import commands as c
@@ -27,8 +28,8 @@ from .store_helpers import check, config_entry, coordinates, intention, kv_op, q
 BLOCKS = "087d6bda383b70e39d687ecd427e1a83799c0e63b901eb513b37163dc4531ffb"
 SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
 SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
-RANGE_BLOCKS = "f6ff22b75b4a10909ff5e5f0f0d9d4336bd70f9211a28671bab9d497a59b0676"
-RANGE_SNAPSHOTS = "a3c807fa1c788fe05309c9fea58d7e5250dfe84ee7ec64a3c2533f82065b98ed"
+RANGE_BLOCKS = "950443b5c369938ce8d359183e50cdf34dbae3f6a7323bdf7bfbf5a3817a0966"
+RANGE_SNAPSHOTS = "054f11951de8730d8e9d69f8f177b571a272b1702f12a26b91bc1cd08afe62d6"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
@@ -77,6 +78,7 @@ RANGE_LOG: list[list[c.Command]] = [
     [ranges.DeletePart("", Ownership(True, (OUT.span,))), ranges.EndSession(uuid(1)), ranges.Drop(3)],
     [ranges.Load(BACK, 1, CHUNK)],
     [ranges.Own(4, 1, 200)],
+    [RemoveRetired(300), Retire("v/")],
 ]
 """Commands of ranges. They have a log of their own, so that the digests above show that a state without ranges is unchanged."""
 

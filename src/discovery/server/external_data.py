@@ -6,7 +6,7 @@ Such a feature sets `Feature.has_external_data`. The object that its `install` r
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from discovery.state.snapshot import Snapshot
 
@@ -18,20 +18,18 @@ class Attachment(NamedTuple):
     chunks: AsyncIterator[bytes]
 
 
-class ExternalData(Protocol):
-    """What a feature adds to saves and restores. All methods raise `DiscoveryError`, which fails the whole operation."""
+class ExternalData(NamedTuple):
+    """What a feature adds to saves and restores. All functions raise `DiscoveryError`, which fails the whole operation."""
 
-    async def wait_until_stable(self) -> None:
-        """Return when a snapshot of the state would tell where all the data is."""
+    wait_until_stable: Callable[[], Awaitable[None]]
+    """Returns when a snapshot of the state would tell where all the data is."""
+    attach: Callable[[Snapshot], AbstractAsyncContextManager[Attachment]]
+    """Holds views of the data that belongs to a snapshot of the state."""
+    restore: Callable[[Iterator[Iterator[bytes]]], AbstractAsyncContextManager[None]]
+    """Stores the data of an archive aside. The block replaces the state, and the exit waits until the data is in use.
 
-    def attach(self, state: Snapshot) -> AbstractAsyncContextManager[Attachment]:
-        """Hold views of the data that belongs to `state`."""
-
-    def restore(self, snapshots: Iterator[Iterator[bytes]]) -> AbstractAsyncContextManager[None]:
-        """Store the data of an archive aside. The block replaces the state, and the exit waits until the data is in use.
-
-        `snapshots` are all verified snapshots of the archive, with that of the state first. Read them in a thread.
-        """
+    It gets all verified snapshots of the archive, with that of the state first, and must read them in a thread.
+    """
 
 
 FindExternalData: TypeAlias = Callable[[Collection[str]], Awaitable[ExternalData | None]]

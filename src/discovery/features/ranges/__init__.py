@@ -6,24 +6,29 @@ from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature
 from discovery.model.methods import Method
 
-from . import control, leader_schema, routing_schema, schema
+from . import backup_schema, control, leader_schema, routing_schema, schema
 
 _METHODS: Final[tuple[Method[Any, Any], ...]] = (
+    *backup_schema.METHODS,
     *control.METHODS,
     *leader_schema.METHODS,
     *routing_schema.METHODS,
 )
+_COMMANDS: Final = (*schema.COMMANDS, *backup_schema.COMMANDS)
 
 RANGES: Final = Capability(
-    "ranges", commands=schema.COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
+    "ranges", commands=_COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
 )
 
 FEATURE: Final = Feature(
     package=__name__,
-    commands=schema.COMMANDS,
+    commands=_COMMANDS,
     needs_space=lambda command: isinstance(command, schema.Load | schema.WithSessions),
     sections=schema.SECTIONS,
     methods=_METHODS,
     capabilities=(RANGES,),
+    has_external_data=True,
+    paths=("/v1/operator/range/",),
+    cli={"range": "Moves prefixes of the KV store into Raft groups of their own"},
     client_tag=routing_schema.CLIENT_TAG,
 )

@@ -1,9 +1,15 @@
-"""Ranges on a server: routing, its range processes, the controller, and the main group's part in moves."""
+"""Ranges on a server: routing, its range processes, the controller, the main group's part in moves, and backups."""
 
+from functools import partial
 from typing import NamedTuple
 
 from discovery.server.context import ServerContext
+from discovery.server.external_data import ExternalData
 
+from . import gauges
+from .backups import save, views
+from .backups.restore import Restorer
+from .control import RangeList
 from .controller import endpoints
 from .controller.duty import Controller
 from .controller.reporter import Reporter
@@ -17,6 +23,7 @@ class ServerRanges(NamedTuple):
     processes: ProcessManager
     controller: Controller
     link: LeaderLink
+    external_data: ExternalData
 
 
 def install(server: ServerContext) -> ServerRanges:
@@ -26,4 +33,11 @@ def install(server: ServerContext) -> ServerRanges:
     controller = Controller(server, link)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
-    return ServerRanges(processes, controller, link)
+    gauges.install(server.metrics, lambda: controller.status() if controller.reports.are_known else RangeList())
+    views.install(server)
+    external_data = ExternalData(
+        wait_until_stable=partial(save.wait_until_stable, link),
+        attach=partial(save.attach, server, processes.groups),
+        restore=Restorer(server, controller, link.propose).restore,
+    )
+    return ServerRanges(processes, controller, link, external_data)

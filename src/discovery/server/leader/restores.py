@@ -64,15 +64,24 @@ class Restores:
         if has_more and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
         external = await self._find_external_data(used_capabilities | self._store.used_capabilities)
+        self._require_capabilities(used_capabilities)
+        # Another leader discards the external data of an unfinished restore.
+        term = self._replica.term
         async with external.restore(read()) if external else nullcontext():
-            await self.replace_state(next(read()), used_capabilities)
+            await self._write_chunks(next(read()), term)
 
     async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
         """Replace the state by a verified snapshot, whose chunks are read in a thread. Raises what `restore` raises."""
-        for name in used_capabilities:
+        self._require_capabilities(used_capabilities)
+        await self._write_chunks(chunks, self._replica.term)
+
+    def _require_capabilities(self, names: Iterable[str]) -> None:
+        for name in names:
             self._replica.hooks.require_capability(self._store.schema.capabilities[name])
+
+    async def _write_chunks(self, chunks: Iterator[bytes], term: int) -> None:
         async with self._lock:
-            restore_id, term = str(uuid.uuid4()), self._replica.term
+            restore_id = str(uuid.uuid4())
             proposed: deque[asyncio.Future[Result]] = deque()
             try:
                 while chunk := await asyncio.to_thread(_join_chunks, chunks):

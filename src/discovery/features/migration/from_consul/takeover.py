@@ -50,6 +50,9 @@ class Takeover:
             secret = acl.tokens.master or client.with_token("").put("/v1/acl/bootstrap").json()["SecretID"]
             client = client.with_token(secret)
             self._server.wait_until(lambda: client.get("/v1/acl/policies", {"stale": True}), "the management token")
+        ranges = client.get("/v1/operator/range/list", accept=(200, 404))
+        if ranges.status == 200 and ranges.json()["Prefixes"]:
+            raise CommandError('the new servers have ranges, which the migration would replace: remove them with "range delete"')
         self._restore(client, self._conversion, self._conversion.encode())
         self._server.wait_until(lambda: self._server.client.get("/v1/agent/self"), "Consul's tokens")
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
+from discovery.features.ranges.backup_schema import Retire
 from discovery.features.ranges.leader_schema import (
     FIND_SESSIONS,
     MOVE_CHUNK,
@@ -34,7 +35,7 @@ CallGroup = Callable[[int, Method[Any, Any], Any], Awaitable[Any]]
 """Calls a method of the leader of the group with this id. Raises `DiscoveryError`."""
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=int).encode
-_STEP: Final = s.Begin | s.Load | s.Freeze | s.Release | s.Own | s.Publish
+_STEP: Final = s.Begin | s.Load | s.Freeze | s.Release | s.Own | s.Publish | s.RaiseIndex | Retire
 """Commands that a leader may propose in other groups."""
 
 
@@ -78,7 +79,7 @@ class LeaderLink:
         if group == self.group:
             result = await self._context.propose(command)
         else:
-            result = _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | None)
+            result = _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | int | None)
         await self._context.replica.finish_entry()
         return result
 

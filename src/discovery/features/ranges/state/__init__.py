@@ -5,9 +5,11 @@ have the two sides of a move, and `table.py` has the range table.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Self
 
+from discovery.features.ranges import RANGES
 from discovery.features.ranges import schema as s
+from discovery.features.ranges.backup_schema import RemoveRetired, Retire
 from discovery.features.ranges.spans import Ownership
 from discovery.model import commands as c
 from discovery.model.errors import Moved, RequestFailed
@@ -21,6 +23,7 @@ from discovery.state.tables import Steps
 from discovery.state.txn import TxnOutcome, apply_txn
 
 from .owner import GROUP, Owner
+from .restore import merge_tables, remove_retired, retire
 from .source import CHUNK_KEYS, Source
 from .table import TABLE, StoredTable
 from .target import Target, store_copy
@@ -102,6 +105,8 @@ class State(FeatureState):
             s.WithSessions: self._write_with_sessions,
             s.EndSession: self._end_session,
             s.SetMaxSize: self._set_max_size,
+            Retire: self._retire,
+            RemoveRetired: self._remove_retired,
         }
 
     def _can_start(self, move_id: int, attempt: int) -> bool:
@@ -170,6 +175,25 @@ class State(FeatureState):
 
     def _set_max_size(self, command: s.SetMaxSize) -> None:
         self._owner.max_size = command.max_size
+
+    # --- Restores -----------------------------------------------------------------------------------------------------
+
+    def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
+        if replaced.table.index or self.table.index:
+            table = merge_tables(self.table, replaced.table)
+            yield from self._end_attempt()
+            # The old ranges may still send the commands of their moves.
+            self._owner.move = None
+            self._owner.set_phase(table.next_id - 1, 0, s.DROPPED)
+            self.stored_table.put(table)
+            self._core.used_capabilities.add(RANGES.name)
+
+    def _retire(self, command: Retire) -> Steps[int]:
+        yield from self._end_attempt()
+        return (yield from retire(self._core, self._owner, command))
+
+    def _remove_retired(self, command: RemoveRetired) -> None:
+        remove_retired(self._core, self.stored_table, command)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from discovery.state.tables import Steps
 from .owner import MAX_CHANGED_KEYS, Owner, entry_size
 
 CHUNK_KEYS: Final = 2048
-_CHUNK_BYTES: Final = 256 * 1024
+CHUNK_BYTES: Final = 256 * 1024
 """Size at which a chunk ends. Its last row may exceed it."""
 _KEYS_PER_STEP: Final = 4096
 
@@ -107,7 +107,7 @@ class Source:
             if key not in found:
                 row = found[key] = self._kv.rows.get(key)
                 size += entry_size(row) or len(key)
-                if size >= _CHUNK_BYTES:
+                if size >= CHUNK_BYTES:
                     break
         return count, found
 

@@ -1,0 +1,176 @@
+"""Restore of a cluster that has ranges, or of an archive that has some. The main leader executes it.
+
+1. It adds a `STAGED` range for each one in the archive, and loads the rows. Until step 2, a failure changes nothing for clients.
+2. The core replaces the main state. That marks the old ranges as `RETIRED` and the new ones as `RESTORED` (`state/restore.py`).
+3. The old ranges stop serving, and the main group raises its state index above theirs.
+4. The new ranges serve their keys, at state indexes above that.
+
+Steps 3 and 4 need only the table, so any later leader finishes them.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.controller.duty import Controller
+from discovery.features.ranges.logic.placement import add_range, put_range
+from discovery.features.ranges.logic.survey import Survey
+from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
+from discovery.features.ranges.spans import Span
+from discovery.features.ranges.state import State
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.server.context import ServerContext
+from discovery.state.snapshot import InvalidSnapshot
+from discovery.telemetry import fields
+
+from .archive import ATTEMPT, read_commands, read_contents
+
+WAIT_SECONDS: Final = 120.0
+"""Time that the request for a restore waits for the new ranges at each step."""
+RETIRE_SECONDS: Final = 15.0
+"""Time that an old range gets to elect a leader. Its loss may be the reason for the restore."""
+_UNKNOWN_INDEX_MARGIN: Final = 1 << 40
+"""Bound for the commands of a range that has not reported its state index: three years at 10,000 a second."""
+_POLL_SECONDS: Final = 0.1
+
+
+class Restorer:
+    """Restores of one server. `propose` commits a command in the range with an id, and returns its result."""
+
+    def __init__(self, server: ServerContext, controller: Controller, propose: Callable[[int, Any], Awaitable[Any]]) -> None:
+        self._server = server
+        self._controller = controller
+        self._propose = propose
+        self._log = server.log.getChild("ranges")
+        self._lock = asyncio.Lock()
+        server.add_leader_task(self._continue)
+
+    @property
+    def _table(self) -> RangeTable:
+        return self._server.store.feature(State).table
+
+    # --- The request ---
+
+    @asynccontextmanager
+    async def restore(self, snapshots: Iterator[Iterator[bytes]]) -> AsyncIterator[None]:
+        """Execute step 1 before the block, and wait for step 4 after it. Raises `DiscoveryError`."""
+        async with self._lock:
+            try:
+                await self._stage(snapshots)
+            except (NoLeader, OutcomeUnknown, TimeoutError) as error:
+                reason = str(error) or 'its new ranges are not ready, see "range list"'
+                raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
+            yield
+        try:
+            await _wait_until(lambda: all(row.phase in ("", STAGED) for row in self._table.ranges))
+        except TimeoutError:
+            raise RequestFailed(
+                'the state is restored, but its ranges are not ready yet: "range list" shows their state'
+            ) from None
+
+    async def _stage(self, snapshots: Iterator[Iterator[bytes]]) -> None:
+        schema = self._server.store.schema
+        contents = await asyncio.to_thread(lambda: read_contents(schema, next(snapshots)))
+        if contents.is_difference and self._table.prefixes:
+            raise InvalidRequest('cannot migrate from Consul into a cluster with ranges: remove them with "range delete"')
+        if contents.ranges:
+            await self._controller.reports.collect()
+        await self._controller.change_table(partial(_add_staged, contents.ranges))
+        staged = [row for row in self._table.ranges if row.phase == STAGED]
+        for row, (_, span) in zip(staged, contents.ranges, strict=True):
+            if (snapshot := await asyncio.to_thread(next, snapshots, None)) is None:
+                raise InvalidSnapshot(f"it lacks the range with the keys {span}")
+            # Rows that only the first replica has would not survive the loss of one server.
+            await _wait_until(partial(self._is_settled, row))
+            commands = read_commands(schema, snapshot, row, span)
+            while command := await asyncio.to_thread(next, commands, None):
+                status = await self._propose_repeatedly(row, command, WAIT_SECONDS)
+                if isinstance(command, Load) and status.cursor != command.chunk.end:
+                    raise RequestFailed(f"range {row.id} has not stored its rows; the state is unchanged, repeat the restore")
+        if await asyncio.to_thread(next, snapshots, None) is not None:
+            raise InvalidSnapshot("it has more ranges than its table")
+
+    def _is_settled(self, row: Range) -> bool:
+        self._require_row(row)
+        return any(view.row.id == row.id and view.is_settled for view in self._controller.reports.get_survey().list_ranges())
+
+    def _require_row(self, row: Range) -> None:
+        """Raise `RequestFailed` if this server no longer leads, or another leader has removed a range meanwhile."""
+        if not self._server.replica.is_leader or self._table.find_range(row.id) is None:
+            raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
+
+    async def _propose_repeatedly(self, row: Range, command: Any, seconds: float) -> Any:
+        """Commit a command that may be repeated, also during an election. Raises `TimeoutError` and `DiscoveryError`."""
+        async with asyncio.timeout(seconds):
+            while True:
+                self._require_row(row)
+                try:
+                    return await self._propose(row.id, command)
+                except (NoLeader, OutcomeUnknown):
+                    await asyncio.sleep(_POLL_SECONDS)
+
+    # --- The task of the leader ---
+
+    async def _continue(self) -> None:
+        """Execute steps 3 and 4, and remove the ranges of a failed restore. The leader calls this every second."""
+        await self._server.replica.finish_entry()
+        if not self._lock.locked() and any(row.phase == STAGED for row in self._table.ranges):
+            await self._controller.change_table(lambda survey: survey.table if self._lock.locked() else _add_staged([], survey))
+        if retired := [row for row in self._table.ranges if row.phase == RETIRED]:
+            indexes = await asyncio.gather(*map(self._retire, retired))
+            known = max(self._server.store.index, *(index or 0 for index in indexes))
+            await self._server.propose(RemoveRetired(known + (_UNKNOWN_INDEX_MARGIN if None in indexes else 0)))
+        await asyncio.gather(*(self._publish(row) for row in self._table.ranges if row.phase == RESTORED))
+
+    async def _retire(self, row: Range) -> int | None:
+        """Make an old range stop serving, and return its state index. None: it is unavailable."""
+        try:
+            index: int = await self._propose_repeatedly(row, Retire(row.prefix), RETIRE_SECONDS)
+        except (DiscoveryError, TimeoutError) as error:
+            reason = str(error) or "no leader"
+            self._log.warning(
+                "range from before the restore is unavailable, removing it", extra=fields(range=row.id, error=reason)
+            )
+            return None
+        return index
+
+    async def _publish(self, row: Range) -> None:
+        try:
+            status: MoveStatus = await self._propose(row.id, Own(row.id, ATTEMPT, self._server.store.index))
+        except DiscoveryError as error:
+            self._log.warning("restored range is unavailable, will retry", extra=fields(range=row.id, error=error))
+            return
+        if status.phase != OWNED:
+            self._log.error("restored range has lost its rows, repeat the restore", extra=fields(range=row.id))
+            return
+        await self._controller.change_table(partial(_clear_phase, row.id))
+        self._log.info("range restored", extra=fields(range=row.id, prefix=row.prefix))
+
+
+async def _wait_until(is_done: Callable[[], bool]) -> None:
+    async with asyncio.timeout(WAIT_SECONDS):
+        while not is_done():  # noqa: ASYNC110  The reports of the servers have no event.
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> RangeTable:
+    """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`."""
+    table = replace(survey.table, ranges=tuple(row for row in survey.table.ranges if row.phase != STAGED))
+    for prefix, span in ranges:
+        if (added := add_range(survey._replace(table=table), prefix)) is None:
+            raise InvalidRequest(
+                f'the snapshot has the ranged prefix "{prefix.prefix}", which needs {prefix.replicas} running servers that are '
+                'not drained: add servers, or restore only keys with "snapshot restore -only". Nothing was changed.'
+            )
+        table = put_range(added, replace(added.ranges[-1], span=span, phase=STAGED))
+    return table
+
+
+def _clear_phase(range_id: int, survey: Survey) -> RangeTable:
+    row = survey.table.find_range(range_id)
+    return put_range(survey.table, replace(row, phase="")) if row and row.phase == RESTORED else survey.table

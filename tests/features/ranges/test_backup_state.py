@@ -1,0 +1,172 @@
+"""Saves and restores of ranges on plain stores: the rows of an archive, and the change from old ranges to new ones."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.features.ranges import schema as s
+from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.backups.archive import ATTEMPT, read_commands, read_contents
+from discovery.features.ranges.backups.save import list_saved_ranges
+from discovery.features.ranges.backups.views import capture_rows
+from discovery.features.ranges.spans import MAIN, span_of
+from discovery.features.ranges.state import State, create_range_store
+from discovery.model import commands as c
+from discovery.model.errors import Moved, RequestFailed
+from discovery.model.records import Session
+from discovery.state.snapshot import InvalidSnapshot
+from discovery.state.store import StateStore
+from tests.schema import SCHEMA
+from tests.state.store_helpers import encode_snapshot, uuid
+
+SPAN = span_of("v/")
+PREFIX = s.RangedPrefix(prefix="v/", max_size=1 << 30)
+MOVE = s.Move(id=2, source=MAIN, target=1, prefix="v/", span=SPAN)
+NEW = s.Range(id=7, prefix="v/", span=SPAN, phase=STAGED)
+
+
+def apply(store: StateStore, *commands: c.Command) -> Any:
+    """Return the result of the last command, and raise the error of any."""
+    results = store.apply(SCHEMA.decode_block(c.encode_block(list(commands))))
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
+    return results[-1]
+
+
+def change_table(main: StateStore, **fields: Any) -> None:
+    assert apply(main, s.SetTable(replace(main.feature(State).table, **fields)))
+
+
+def restore(main: StateStore, saved: bytes) -> None:
+    apply(main, c.RestoreChunk("id", saved, last=True))
+
+
+def start_move() -> tuple[StateStore, StateStore]:
+    """Return a main group whose keys under `v/` are frozen, and the range that has loaded them."""
+    main, group = StateStore(SCHEMA), create_range_store(SCHEMA)
+    change_table(main, next_id=3, prefixes=(PREFIX,), ranges=(s.Range(id=1, prefix="v/"),), moves=(MOVE,))
+    apply(main, c.KV("set", "v/a", b"moved", flags=3), s.Begin(MOVE, 1), s.Freeze(MOVE.id, 1))
+    chunk = main.feature(State).read_chunk(MOVE.id, 1, s.Cursor())
+    assert chunk is not None
+    apply(group, s.Load(MOVE, 1, chunk))
+    return main, group
+
+
+def create_groups() -> tuple[StateStore, StateStore]:
+    main, group = start_move()
+    apply(group, s.Own(MOVE.id, 1, apply(main, s.Release(MOVE.id, 1)).index))
+    apply(main, s.Publish(MOVE.id))
+    return main, group
+
+
+def test_new_range_gets_rows_locks_and_index_of_the_saved_one() -> None:
+    _, old = create_groups()
+    holder = Session(id=uuid(1), behavior="delete")
+    apply(old, *(c.KV("set", f"v/{number}", bytes(200)) for number in range(5000)), s.RaiseIndex(90_000))
+    apply(old, s.WithSessions([holder], c.KV("lock", "v/lock", session=holder.id)), c.KV("delete", "v/1"))
+    saved, rows, index = capture_rows(old, SPAN), old.kv.entries(""), old.index
+    apply(old, c.KV("set", "v/later"))
+
+    new, commands = create_range_store(SCHEMA), list(read_commands(SCHEMA, saved.chunks(), NEW, SPAN))
+    assert len(commands) > 4
+    # Each command twice, as after a lost reply.
+    apply(new, *(command for command in commands for _ in range(2)))
+    with pytest.raises(Moved):
+        new.kv.get("v/a")
+    apply(new, s.Own(NEW.id, ATTEMPT, 0))
+
+    assert new.kv.entries("") == rows
+    assert new.kv.list_under("v/").index > index
+    apply(new, s.EndSession(holder.id))
+    assert new.kv.get("v/lock").value is None
+
+
+def test_range_of_an_archive_must_have_only_its_own_keys() -> None:
+    _, old = create_groups()
+    with pytest.raises(InvalidSnapshot, match="has other data in its section kv"):
+        list(read_commands(SCHEMA, capture_rows(old, SPAN).chunks(), NEW, span_of("w/")))
+
+
+def test_save_fails_at_every_step_of_a_move() -> None:
+    main, group = start_move()
+    steps = [(main, s.Release(MOVE.id, 1)), (group, s.Own(MOVE.id, 1, 9)), (main, s.Publish(MOVE.id))]
+    for store, command in steps:
+        with pytest.raises(RequestFailed, match="while keys move"):
+            list_saved_ranges(main.capture())
+        apply(store, command)
+    assert [(row.id, span) for row, span in list_saved_ranges(main.capture())] == [(1, SPAN)]
+
+    back = replace(MOVE, id=3, source=1, target=MAIN)
+    apply(group, s.Begin(back, 1))
+    for step in (s.Freeze(3, 1), s.Release(3, 1)):
+        apply(group, step)
+        with pytest.raises(RequestFailed, match="its keys are moving"):
+            capture_rows(group, SPAN)
+
+
+def test_save_fails_if_the_table_lacks_keys_of_the_main_group() -> None:
+    main, _ = create_groups()
+    change_table(main, ranges=())
+    with pytest.raises(RequestFailed):
+        list_saved_ranges(main.capture())
+
+
+def test_restore_retires_old_ranges_and_keeps_the_staged_one() -> None:
+    main, _ = create_groups()
+    saved = encode_snapshot(main)
+    assert read_contents(SCHEMA, [saved]).ranges == [(PREFIX, SPAN)]
+    stale = replace(NEW, id=5, prefix="w/", span=span_of("w/"))
+    change_table(main, next_id=20, prefixes=(), ranges=(*main.feature(State).table.ranges, stale, NEW))
+    before = main.feature(State).table
+
+    restore(main, saved)
+
+    table = main.feature(State).table
+    assert [(row.id, row.phase) for row in table.ranges] == [(1, RETIRED), (5, RETIRED), (7, RESTORED)]
+    assert table.prefixes == (PREFIX,)
+    assert table.next_id >= 20
+    assert not apply(main, s.SetTable(before))
+    with pytest.raises(Moved):
+        main.kv.get("v/a")
+
+
+def test_archive_without_ranges_gives_all_keys_to_the_main_group() -> None:
+    plain = StateStore(SCHEMA)
+    apply(plain, c.KV("set", "v/a", b"saved"))
+    main, old = create_groups()
+    apply(old, s.RaiseIndex(5000))
+
+    restore(main, encode_snapshot(plain))
+    apply(main, RemoveRetired(apply(old, Retire("v/"))))
+
+    assert main.kv.entries("") == plain.kv.entries("")
+    assert main.kv.list_under("v/").index > 5000
+    assert not main.feature(State).table.ranges
+    assert "ranges" in main.used_capabilities
+    with pytest.raises(Moved):
+        old.kv.get("v/a")
+    with pytest.raises(Moved):
+        apply(old, c.KV("set", "v/b"))
+
+
+def test_move_from_before_a_restore_cannot_continue() -> None:
+    plain = StateStore(SCHEMA)
+    apply(plain, c.KV("set", "v/a", b"saved"))
+    main, old = start_move()
+
+    restore(main, encode_snapshot(plain))
+    apply(old, Retire("v/"), s.Own(MOVE.id, 1, 9))
+    apply(main, s.Begin(MOVE, 2), s.Freeze(MOVE.id, 2), s.Release(MOVE.id, 2), c.KV("set", "v/b"))
+
+    assert [entry.key for entry in main.kv.entries("")] == ["v/a", "v/b"]
+    assert not old.feature(State).ownership.spans
+
+
+def test_restore_without_ranges_ignores_an_unused_state() -> None:
+    plain, reading = StateStore(SCHEMA), StateStore(SCHEMA)
+    reading.feature(State)
+    for store in (plain, reading):
+        restore(store, encode_snapshot(StateStore(SCHEMA)))
+    assert encode_snapshot(reading) == encode_snapshot(plain)
