@@ -83,11 +83,12 @@ def test_failed_replica_stays_while_no_server_can_replace_it() -> None:
 
 
 def test_lost_directory_is_replaced_under_a_new_id() -> None:
-    model = start("abc")
+    model = start("abca")
     lost = model.table.ranges[0].replicas[1]
     del model.directories[lost.id]
     model.settle()
     assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "healthy")
+    assert model.events.count("starting replica of range") == 4
     assert lost.id not in model.groups[model.table.ranges[0].id].members
 
 

@@ -1,6 +1,7 @@
 """Implementation of `logic.group_leader.GroupLeader`, and the endpoints that it calls in other groups."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -21,7 +22,7 @@ from discovery.features.ranges.leader_schema import (
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model.commands import convert_field
-from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
 from discovery.model.methods import Method
 from discovery.model.query import Topic
 from discovery.model.requests import IndexedSessions
@@ -68,8 +69,10 @@ class LeaderLink:
                     await self._context.replica.finish_entry()
                     await duty()
                 except DiscoveryError as error:
-                    self._limited_log.warning(
-                        "task of a range failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS
+                    # Elections cause these two, and the group without a leader is reported elsewhere.
+                    level = logging.INFO if isinstance(error, NoLeader | OutcomeUnknown) else logging.WARNING
+                    self._limited_log.log(
+                        level, "task of a range failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS
                     )
                     await asyncio.sleep(RETRY_SECONDS)
 

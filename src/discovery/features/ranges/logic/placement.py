@@ -206,6 +206,9 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
     kept = [each for each in view.staying if not view.must_go(each)]
     if not _can_change(view) or len(kept) >= view.wanted or len(view.staying) > view.wanted:
         return None
+    if any(each.leaving and not view.follows(each) for each in view.row.replicas):
+        # Its removal takes only a moment, and its server may then be the best choice.
+        return None
     if server := _choose_server(survey, view.row.replicas, kept):
         return _add_replica(survey, view, server, "adding replica to range")
     # Like the main group, a range shrinks when a server leaves. Otherwise the second one to leave would take its majority.
