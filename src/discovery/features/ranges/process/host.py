@@ -5,7 +5,7 @@ import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Final
@@ -114,6 +114,7 @@ class ReplicaHost:
 
     async def stop(self) -> None:
         """Let other replicas lead, and reply to the calls in progress. All that was acknowledged is on the disk already."""
+        await self.identities.close()
         self._link.close()
         await asyncio.gather(*(each.hand_over_leadership() for each in self._replicas.values()))
         await self._port.finish_calls()
@@ -149,7 +150,7 @@ class ReplicaHost:
     # --- Replicas ---
 
     async def _run_while_assigned(self, range_id: int, own: RangeReplica) -> None:
-        log = logging.getLogger(f"discovery.ranges.{range_id}")
+        log = _get_range_log(range_id)
         try:
             while own.id in self._assigned and (row := self.table.find_range(range_id)):
                 try:
@@ -208,6 +209,19 @@ class ReplicaHost:
         own_id = group.replica_id
         while own_id in self._assigned and not is_recovery_due(self.table, own_id, group.replica.configuration):
             await self.wait_for_table()
+
+
+@cache
+def _get_range_log(range_id: int) -> logging.Logger:
+    """Return a logger that adds the range to each line. The texts of Raft are the same as in the main group."""
+
+    def add_range(record: logging.LogRecord) -> bool:
+        record.fields = {"range": range_id, **getattr(record, "fields", {})}
+        return True
+
+    log = logging.getLogger(f"discovery.ranges.{range_id}")
+    log.addFilter(add_range)
+    return log
 
 
 async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets: Sequence[socket.socket]) -> None:
