@@ -1,0 +1,265 @@
+"""Range processes of real servers, which have mutual TLS and access control lists."""
+
+import asyncio
+import shutil
+import socket
+import ssl
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.features.ranges.process.addresses import raft_id
+from discovery.features.ranges.process.group_client import GroupClient
+from discovery.features.ranges.routing_schema import RAISE_INDEX
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.identifiers import Address, join_child_address
+from discovery.model.methods import Method
+from discovery.model.records import DirEntry
+from discovery.model.requests import KeyRequest, KVSRequest
+from discovery.transport.connection_types import CHILD_PROCESS, RAFT, TLS
+from discovery.transport.dialer import Dialer
+from discovery.transport.tls import Tls, TlsOptions
+from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.raft_attacks import encode_hello
+from tests.cluster.test_tls_agents import SERVER_NAME, files
+from tests.transport.certificates import Authority
+
+from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, list_replica_directories, run_ranges
+
+PREFIX = "vault/"
+MANAGEMENT = "0c1f6a52-7c1d-4b39-a6e4-92d3c8b1f704"
+
+
+def list_process_addresses(cluster: RangeCluster) -> list[Address]:
+    return [join_child_address(Address(f"{server.address}:{SERVER_PORT}"), 0) for server in cluster.servers]
+
+
+class SecureCluster(RangeCluster):
+    def __init__(self, folder: Path) -> None:
+        self.authority = Authority(folder)
+        self.server_pair, self.client_pair = self.authority.issue("server", SERVER_NAME), self.authority.issue("client")
+        tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
+        super().__init__(folder, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
+        for agent in self.agents:
+            pair = self.server_pair if agent in self.servers else self.client_pair
+            checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
+            agent.flags = (*agent.flags, f"-hcl=tls {{ internal_rpc {{ {files(self.authority, pair)} {checks} }} }}")
+
+    def call(self, pair: tuple[str, str] | None, method: Method[Any, Any], request: Any) -> Any:
+        """Call the range without an agent. `pair` is a certificate and its key. None: without TLS."""
+        range_id = self.wait_until_healthy(PREFIX)["ID"]
+        addresses = list_process_addresses(self)
+        options = pair and TlsOptions(ca_file=self.authority.file, cert_file=pair[0], key_file=pair[1], verify_outgoing=True)
+
+        async def run() -> Any:
+            client = GroupClient(Dialer(options and Tls(options)), lambda _: addresses, hold_time=TIMEOUT_SECONDS if pair else 0)
+            try:
+                return await client.call(range_id, method, request)
+            finally:
+                await client.close()
+
+        return asyncio.run(run())
+
+    def describe_call(self, pair: tuple[str, str], method: Method[Any, Any], request: Any) -> str:
+        """Return the reply of `call` as text, or the status and text of its error."""
+        try:
+            return str(self.call(pair, method, request))
+        except DiscoveryError as error:
+            return f"{error.status} {error.text}"
+
+    def connect(self, server: Agent, pair: tuple[str, str]) -> ssl.SSLSocket:
+        """Return a TLS connection to the range process of a server."""
+        context = ssl.create_default_context(cafile=self.authority.file)
+        context.load_cert_chain(*pair)
+        with socket.create_connection((server.address, SERVER_PORT), timeout=TIMEOUT_SECONDS) as plain:
+            plain.sendall(bytes([CHILD_PROCESS, 0]))
+            assert plain.recv(1) == bytes([CHILD_PROCESS])
+            plain.sendall(bytes([TLS]))
+            return context.wrap_socket(plain, server_hostname=SERVER_NAME)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
+    cluster = SecureCluster(tmp_path_factory.mktemp("ranges"))
+    with run_ranges(cluster, PREFIX):
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared: SecureCluster) -> SecureCluster:
+    shared.wait_until_healthy(PREFIX)
+    return shared
+
+
+def write(agent: Agent, key: str, value: bytes) -> None:
+    """Write a key. A busy machine can cause an election at any time, after which the outcome of a write is unknown."""
+    until(lambda: agent.put(PREFIX + key, value), f"a write of {key}", SETTLE_SECONDS)
+
+
+def wait_for(agent: Agent, key: str, value: bytes) -> None:
+    until(lambda: agent.get(PREFIX + key) == value, f"{agent.name} to read {key}", SETTLE_SECONDS)
+
+
+def count_in_logs(cluster: RangeCluster, text: str) -> int:
+    return sum(server.log().count(text) for server in cluster.servers)
+
+
+def test_processes_and_directories_end_with_the_last_prefix(cluster: SecureCluster) -> None:
+    def count_processes_and_directories() -> set[tuple[int, int]]:
+        return {(len(list_range_processes(each)), len(list_replica_directories(each))) for each in cluster.servers}
+
+    write(cluster.clients[0], "deleted", b"kept")
+    until(lambda: count_processes_and_directories() == {(1, 1)}, "one replica on each server")
+    cluster.delete(PREFIX)
+    try:
+        until(lambda: count_processes_and_directories() == {(0, 0)}, "the end of the replicas", SETTLE_SECONDS)
+        wait_for(cluster.clients[0], "deleted", b"kept")
+    finally:
+        cluster.create(PREFIX)
+
+
+def test_process_starts_with_a_prefix_and_applies_request_limits(tmp_path: Path) -> None:
+    limits = '-hcl=limits { request_limits { mode = "enforcing" write_rate = 2 } }'
+    with run_ranges(RangeCluster(tmp_path, flags=[limits])) as cluster:
+        assert until(cluster.list_ranges, "the list")["Ranges"] == []
+        assert not any(list_range_processes(each) or (each.data_dir / "ranges").exists() for each in cluster.servers)
+        range_id = cluster.create(PREFIX)["ID"]
+
+        async def write_together() -> list[Any]:
+            client = GroupClient(Dialer(), lambda _: list_process_addresses(cluster), hold_time=TIMEOUT_SECONDS)
+            try:
+                return await client.call_many(
+                    range_id, methods.KVS_APPLY, [KVSRequest(op="set", dir_ent=DirEntry(key=PREFIX))] * 100
+                )
+            finally:
+                await client.close()
+
+        until(lambda: {each is True or each.status for each in asyncio.run(write_together())} == {True, 503}, "some refusals")
+
+
+def test_killed_process_is_noticed_without_a_timeout_and_restarted(cluster: SecureCluster) -> None:
+    (client,) = cluster.clients
+    write(client, "killed", b"before")
+    noticed = count_in_logs(cluster, "process of the leader has ended")
+
+    def kill_leader() -> bool:
+        leader = cluster.find_range_leader(PREFIX)
+        (process,) = until(lambda: list_range_processes(leader), "the process")
+        process.kill()
+        wait_for(client, "killed", b"before")
+        until(lambda: [each for each in list_range_processes(leader) if each != process], "the next process")
+        assert "signal 9" in leader.log()
+        return count_in_logs(cluster, "process of the leader has ended") > noticed
+
+    # On a busy machine, the replica may have lost its leadership just before.
+    until(kill_leader, "a follower to notice the end of the process", SETTLE_SECONDS)
+    write(client, "killed", b"after")
+
+
+def test_callers_leave_a_suspended_leader(cluster: SecureCluster) -> None:
+    (client,) = cluster.clients
+    write(client, "suspended", b"before")
+    (process,) = list_range_processes(cluster.find_range_leader(PREFIX))
+    process.suspend()
+    try:
+        wait_for(client, "suspended", b"before")
+        write(client, "suspended", b"after")
+    finally:
+        process.resume()
+
+
+def test_keys_and_replicas_survive_a_kill_of_all_servers(cluster: SecureCluster) -> None:
+    write(cluster.clients[0], "restart", b"durable")
+    directories = [list_replica_directories(server) for server in cluster.servers]
+    for server in cluster.servers:
+        server.kill()
+    for server in cluster.servers:
+        server.start()
+    wait_for(cluster.clients[0], "restart", b"durable")
+    cluster.wait_until_healthy(PREFIX)
+    assert [list_replica_directories(server) for server in cluster.servers] == directories
+
+
+def test_replica_without_its_log_is_replaced_under_a_new_id(cluster: SecureCluster) -> None:
+    write(cluster.clients[0], "lost", b"copied")
+    server = cluster.servers[-1]
+    (directory,) = list_replica_directories(server)
+    server.kill()
+    shutil.rmtree(directory)
+    logged = len(server.log())
+    server.start()
+    (successor,) = until(lambda: list_replica_directories(server), "a new directory", SETTLE_SECONDS)
+    assert successor != directory
+    until(lambda: "replica started" in server.log()[logged:], "the new replica", SETTLE_SECONDS)
+    cluster.wait_until_healthy(PREFIX)
+    assert list_replica_directories(server) == [successor]
+    assert "replica has lost its Raft log" in server.log()[logged:]
+    wait_for(server, "lost", b"copied")
+
+
+def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureCluster) -> None:
+    server = cluster.servers[0]
+    rules = f'key_prefix "{PREFIX}own/" {{ policy = "write" }}'
+    policy = until(lambda: server.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules}), "a policy")
+    token = until(lambda: server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}), "a token")
+
+    def put(key: str, secret: str) -> str:
+        request = KVSRequest(op="set", token=secret, dir_ent=DirEntry(key=PREFIX + key, value=b"v"))
+        return cluster.describe_call(cluster.client_pair, methods.KVS_APPLY, request)
+
+    until(lambda: put("own/key", token["SecretID"]) == "True", "a permitted write")
+    assert put("other", token["SecretID"]).startswith("403 Permission denied")
+    assert put("own/key", "").startswith("403 Permission denied")
+    until(lambda: server.status_of("DELETE", f"/v1/acl/token/{token['AccessorID']}")[0] < 500, "the deletion of the token")
+    until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the refusal of the token")
+
+
+def test_process_requires_tls(cluster: SecureCluster) -> None:
+    with pytest.raises(NoLeader, match=r"range .* has no leader"):
+        cluster.call(None, methods.KVS_GET, KeyRequest(key=PREFIX + "key", token=MANAGEMENT))
+    until(lambda: count_in_logs(cluster, "connection without TLS, which is required"), "the reason in a log")
+
+
+def test_only_servers_may_call_internal_methods(cluster: SecureCluster) -> None:
+    request = RAISE_INDEX.request_type(token=MANAGEMENT, index=1)
+    assert "for servers of this datacenter only" in cluster.describe_call(cluster.client_pair, RAISE_INDEX, request)
+    until(lambda: cluster.describe_call(cluster.server_pair, RAISE_INDEX, request) == "Empty()", "the call of a server")
+
+
+@pytest.mark.parametrize(
+    ("is_server", "reason"),
+    [(False, "Raft connection with a certificate that does not contain"), (True, "belongs to a different cluster")],
+)
+def test_raft_needs_the_certificate_of_a_server_and_the_cluster_id(cluster: SecureCluster, is_server: bool, reason: str) -> None:
+    receiver, sender, _ = cluster.wait_until_healthy(PREFIX)["Replicas"]
+    server = next(each for each in cluster.servers if each.name == receiver["Server"])
+    hello = encode_hello(raft_id(sender["ID"]), receiver=raft_id(receiver["ID"]), cluster_id="guessed")
+
+    def is_refusal_logged() -> bool:
+        with cluster.connect(server, cluster.server_pair if is_server else cluster.client_pair) as connection:
+            connection.sendall(bytes([RAFT]) + hello)
+            with suppress(ConnectionResetError):
+                assert connection.recv(1) == b""
+        return reason in server.log()
+
+    # Refusals are logged at a limited rate.
+    until(is_refusal_logged, "the reason in the log", SETTLE_SECONDS)
+
+
+def test_reload_renews_the_certificate_of_the_process(cluster: SecureCluster) -> None:
+    server = cluster.servers[0]
+
+    def read_certificate() -> bytes | None:
+        with cluster.connect(server, cluster.client_pair) as connection:
+            return connection.getpeercert(binary_form=True)
+
+    processes = list_range_processes(server)
+    renewed = ssl.PEM_cert_to_DER_cert(Path(cluster.authority.issue("server", SERVER_NAME)[0]).read_text())
+    server.http("PUT", "/v1/agent/reload")
+    until(lambda: read_certificate() == renewed, "the new certificate")
+    assert list_range_processes(server) == processes
