@@ -1,13 +1,15 @@
 """Clusters of real agents with ranges."""
 
 import contextlib
+import os
+import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
 
 ZONES = "abc"
 SETTLE_SECONDS = 90.0
@@ -81,6 +83,16 @@ class RangeCluster(Cluster):
         """Return the server with the leader of the first range of a prefix, when the prefix is healthy."""
         name = self.wait_until_healthy(prefix)["Leader"]
         return next(server for server in self.servers if server.name == name)
+
+
+def run_command(agent: Agent, *arguments: str, must_succeed: bool = True) -> str:
+    """Run a command of the program against an agent, and return its output. Raises `AssertionError` with its errors."""
+    environment = {**os.environ, "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}"}
+    result = subprocess.run(
+        [*agent.program, *arguments], env=environment, capture_output=True, text=True, timeout=2 * SETTLE_SECONDS, check=False
+    )
+    assert not must_succeed or result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def list_range_processes(server: Agent) -> list[psutil.Process]:
