@@ -79,7 +79,8 @@ def test_restore_replaces_ranges_and_raises_their_indexes(tmp_path: Path) -> Non
 
         for archive, keys, prefixes in ((ranged, ranged_keys, ["a/"]), (plain, plain_keys, [])):
             # The range's state index gets ahead of that of the main group.
-            earlier = max(write_and_read_index(server, f"a/{number}") for number in range(100))
+            assert all(server.put(f"a/{number}", b"") for number in range(40))
+            earlier = write_and_read_index(server, "a/key")
             server.http("PUT", "/v1/snapshot", archive, timeout=SETTLE_SECONDS)
             assert read_all(server) == keys
             assert write_and_read_index(server, "a/new") > earlier

@@ -29,6 +29,7 @@ from discovery.state.snapshot import InvalidSnapshot
 from discovery.telemetry import fields
 
 from .archive import ATTEMPT, read_commands, read_contents
+from .errors import describe_failure
 
 WAIT_SECONDS: Final = 120.0
 """Time that the request for a restore waits for the new ranges at each step."""
@@ -63,7 +64,7 @@ class Restorer:
             try:
                 await self._stage(snapshots)
             except (NoLeader, OutcomeUnknown, TimeoutError) as error:
-                reason = str(error) or 'its new ranges are not ready, see "range list"'
+                reason = describe_failure(error)
                 raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
             yield
         try:
@@ -132,7 +133,7 @@ class Restorer:
         try:
             index: int = await self._propose_repeatedly(row, Retire(row.prefix), RETIRE_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
-            reason = str(error) or "no leader"
+            reason = describe_failure(error)
             self._log.warning(
                 "range from before the restore is unavailable, removing it", extra=fields(range=row.id, error=reason)
             )

@@ -18,6 +18,7 @@ from discovery.server.context import ServerContext
 from discovery.server.external_data import Attachment
 from discovery.state.snapshot import Snapshot
 
+from .errors import describe_failure
 from .views import HOLD_SECONDS
 
 MOVE_WAIT_SECONDS: Final = 120.0
@@ -102,4 +103,4 @@ class _RemoteView:
         try:
             return await self._groups.call(self._row.id, method, request)
         except DiscoveryError as error:
-            raise RequestFailed(f'cannot save range {self._row.id} ("{self._row.prefix}"): {error}') from None
+            raise RequestFailed(f'cannot save range {self._row.id} ("{self._row.prefix}"): {describe_failure(error)}') from None
