@@ -12,7 +12,7 @@ from typing import Final
 from .identifiers import fold
 from .records import DirEntry
 
-_PREFIX: Final = "_dismissed/"
+MARKER_PREFIX: Final = "_dismissed/"
 _VALUE: Final = b"deregistered everywhere"
 _VALUE_PATTERN: Final = re.compile(_VALUE + rb"( [0-9a-f]{64})?")
 MARKER_LIFETIME_SECONDS: Final = 72 * 3600
@@ -21,7 +21,7 @@ MARKER_LIFETIME_SECONDS: Final = 72 * 3600
 
 def build_marker_prefix(node: str) -> str:
     """Return the key prefix of all markers for services of `node`."""
-    return f"{_PREFIX}{fold(node)}/"
+    return f"{MARKER_PREFIX}{fold(node)}/"
 
 
 def build_marker(node: str, service_id: str, deregistered_at: float) -> DirEntry:
@@ -48,9 +48,9 @@ def applies_to(marker: DirEntry, service: str) -> bool:
 
 def parse_marker_key(key: str) -> tuple[str, str] | None:
     """Return the node, in lower case, and the service ID in the key of a marker. None: it is a different key."""
-    if not key.startswith(_PREFIX):
+    if not key.startswith(MARKER_PREFIX):
         return None
-    node, slash, service_id = key[len(_PREFIX) :].partition("/")
+    node, slash, service_id = key[len(MARKER_PREFIX) :].partition("/")
     return (node, service_id) if slash else None
 
 

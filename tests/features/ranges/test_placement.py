@@ -165,6 +165,7 @@ def test_recovery_without_any_replica_is_refused() -> None:
         ({"prefix": "other"}, "must end with a slash"),
         ({"prefix": ""}, "must end with a slash"),
         ({"prefix": "/"}, "not begin with one"),
+        ({"prefix": "_dismissed/n1/"}, "stay with the catalog"),
         ({"prefix": "a\n/"}, "printable"),
         ({"prefix": "\ud800/"}, "printable"),
         ({"prefix": "x" * 512 + "/"}, "too long"),

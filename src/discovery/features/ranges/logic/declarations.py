@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.schema import RangedPrefix, RangeTable
+from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 
@@ -112,6 +113,8 @@ def _require_servers(survey: Survey, count: int) -> None:
 def _validate_name(name: str) -> None:
     if len(name.encode(errors="replace")) > MAX_PREFIX_BYTES:
         raise InvalidRequest(f"Prefix is too long: it may have {MAX_PREFIX_BYTES} bytes")
+    if name.startswith(MARKER_PREFIX):
+        raise InvalidRequest(f'Invalid prefix "{name}": the keys under "{MARKER_PREFIX}" must stay with the catalog')
     if not name.isprintable():
         raise InvalidRequest(f"Invalid prefix {name!r}: it must have only printable characters")
     if not name.endswith("/") or name.startswith("/"):
