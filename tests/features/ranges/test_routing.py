@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Sequence
 from itertools import product
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -17,13 +19,14 @@ from discovery.features.ranges.state import create_range_store
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
 from tests.features.ranges.test_state import Group, Transfer
 from tests.schema import SCHEMA
+from tests.server.rig import start_cluster
 from tests.state.store_helpers import StoreHarness, kv_op
 
 KEYS = ("a", "t", "t/", "t/a", "t/a/1", "t/a/2", "t/m/1", "t/m/x/1", "t/z", "t0", "u/1", "v/", "v/a", "v/b/c", "v0", "z/1")
@@ -165,6 +168,24 @@ async def test_write_waits_while_its_key_is_frozen_and_reaches_the_target_before
     groups.on_pause = lambda: transfers.pop().finish() if transfers and groups.time > 1 else None
     assert await groups.execute(methods.KVS_APPLY, write("set", "v/new")) is True
     assert "v/new" in groups.groups[MAIN].list_keys()
+
+
+async def test_write_to_a_frozen_key_is_refused_before_the_log(tmp_path: Path) -> None:
+    """A range that is deleted may stop before it applies a later entry. The outcome of the write would then be unknown."""
+    async with start_cluster(tmp_path, 1) as cluster:
+        server, move = cluster.nodes[0].server, s.Move(id=1, source=MAIN, target=1, prefix="v/", span=SPANS[1])
+        await cluster.nodes[0].call(methods.KVS_APPLY, write("set", "v/a"))
+        await server.context.propose(s.Begin(move, 1))
+        await server.context.propose(s.Freeze(move.id, 1))
+        with patch.object(server.replica, "propose", wraps=server.replica.propose) as propose:
+            for method, request in (
+                (methods.KVS_APPLY, write("set", "v/a")),
+                (methods.TXN_APPLY, r.TxnRequest(ops=[kv_op("set", "v/a")])),
+            ):
+                with pytest.raises(Moved):
+                    await server.dispatcher.execute_in_group(method, request)
+        assert not [call for call in propose.call_args_list if isinstance(call.args[0], c.KV | c.Txn)]
+        assert isinstance(server.direct_keys._check(write("set", "v/a")), Moved)
 
 
 async def test_range_without_leader_affects_only_its_keys_and_is_named() -> None:

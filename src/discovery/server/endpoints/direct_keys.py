@@ -17,7 +17,7 @@ from discovery.server.execution.dispatch import Consistency
 from discovery.tasks import replace_outcomes
 from discovery.transport.rpc.batches import SendAlone
 
-from .kv import validate_kv
+from .kv import require_writable, validate_kv
 
 _NOT_EXECUTED: Final = (NoLeader, Moved, type(None))
 _NOT_READ: Final = (*_NOT_EXECUTED, SendAlone)
@@ -145,6 +145,7 @@ class ServerKeys:
         try:
             if self._guard is not None and (self._replica.is_applying or not self._guard.check_now(self._write_rule, request)):
                 return None
+            require_writable(self._store, request.op, request.dir_ent)
             return validate_kv(request)
         except DiscoveryError as error:
             # With its traceback, the error would refer to the list that contains it, and both would remain in memory.

@@ -11,11 +11,13 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
+from discovery.model.records import DirEntry
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.timestamps import current_time
+from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome
 from discovery.tasks import join_in_steps
 
@@ -89,12 +91,22 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
 
 async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
     command = validate_kv(request)
+    require_writable(server.store, request.op, request.dir_ent)
     if request.op == "lock":
         command = await prepare(command)
         if server.lock_delays.is_delayed(request.dir_ent.key):
             return False
     is_written: bool = await server.propose(command, server.metrics.kvs_apply)
     return is_written
+
+
+def require_writable(store: StateStore, verb: str, entry: DirEntry) -> None:
+    """Raise the error with which a store that serves only a part of all keys would refuse a write, such as `Moved`.
+
+    A group that has given away its keys may stop at any moment. The outcome of a write in its log would then be unknown.
+    """
+    if store.kv.owner is not None:
+        store.kv.owner.check_write(verb, entry.key, entry.value)
 
 
 def validate_kv(request: r.KVSRequest) -> c.KV:
@@ -113,6 +125,8 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
     for number, op in enumerate(request.ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
             validate_check_id(op.check.check)
+        if op.kv is not None:
+            require_writable(server.store, op.kv.verb, op.kv.dir_ent)
         if op.kv is not None and op.kv.verb == "lock" and server.lock_delays.is_delayed(op.kv.dir_ent.key):
             errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{op.kv.dir_ent.key}" due to lock delay'))
     if errors:

@@ -1,11 +1,13 @@
 """Endpoints of every group, also the main one, for its part of a request over several groups."""
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from discovery.features.ranges import routing_schema as s
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.schema import DeletePart, RaiseIndex
+from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
 from discovery.model.query import QueryResult
 from discovery.model.requests import Empty
@@ -27,7 +29,13 @@ def install(group: GroupContext) -> None:
     group.add_read(s.PART_ENTRIES, "entries", LongRead(parts.list_entries, long_index.prepare), rule=SERVERS_ONLY)
     group.add_read(s.PART_KEYS, "keys", LongRead(parts.list_keys, long_index.prepare), rule=SERVERS_ONLY)
     group.add_endpoint(s.RAISE_INDEX, _Counter(group).raise_index, rule=SERVERS_ONLY, is_write=True)
-    group.add_write(s.DELETE_PART, lambda request: DeletePart(request.prefix, request.expected), rule=SERVERS_ONLY)
+    group.add_write(s.DELETE_PART, partial(_validate_deletion, group.store), rule=SERVERS_ONLY)
+
+
+def _validate_deletion(store: StateStore, request: s.DeletePartRequest) -> DeletePart:
+    """Return the command. Raises `Moved` before the log, for the reason that `require_writable` gives."""
+    store.feature(State).require_ownership(request.prefix, request.expected)
+    return DeletePart(request.prefix, request.expected)
 
 
 def _read_index_in_chunks(store: StateStore, request: s.PartRequest) -> QueryResult[Chunks[int]]:
