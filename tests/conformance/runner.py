@@ -21,12 +21,12 @@ VARIABLE = re.compile(r"\{([A-Za-z][A-Za-z0-9_]*)\}")
 
 
 class Runner:
-    """One run of one scenario."""
+    """One run of one scenario. `run` is the start of all its names, which is random by default."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, run: str = "") -> None:
         self.server = server
         self.token = server.token
-        self.values = create_variables(server, self.token)
+        self.values = create_variables(server, self.token, run)
         self.normalizer = Normalizer(server, self.values)
         self.touched: set[str] = set()
         self.missing_values: list[str] = []
@@ -262,9 +262,9 @@ class Runner:
                         self.drop("DELETE", f"/v1/acl/{kind}/{row[key]}")
 
 
-def create_variables(server: Server, token: str | None) -> Json:
+def create_variables(server: Server, token: str | None, run: str = "") -> Json:
     """Return the variables for one run of a scenario: unique names, identifiers and addresses."""
-    run = "q" + "".join(random.choices("0123456789abcdefghijklmnopqrstuvwxyz", k=7))
+    run = run or "q" + "".join(random.choices("0123456789abcdefghijklmnopqrstuvwxyz", k=7))
     values = {
         "run": run,
         "RUN": run.upper(),

@@ -94,14 +94,14 @@ def run_server(folder: Path, set_name: str, program: Sequence[str] = (), flags: 
         agent.kill()
 
 
-def check(server: Server, scenario: Scenario) -> list[str]:
-    """Run a scenario, and return lines that describe how the responses differ from the recording."""
+def check(server: Server, scenario: Scenario, run: str = "") -> list[str]:
+    """Run a scenario, and return lines that describe how the responses differ from the recording. See `Runner` for `run`."""
     path = scenario.get_recording_file()
     recording = json.loads(path.read_text(encoding="utf-8"))["scenarios"].get(scenario.name) if path.exists() else None
     if recording is None or recording["digest"] != compute_digest(scenario.definition):
         raise ScenarioError(f"{scenario.name} is new or has changed. Record it with scripts/conformance --record.")
     lines = []
-    steps = zip(scenario.definition["steps"], recording["steps"], Runner(server).run(scenario.definition), strict=True)
+    steps = zip(scenario.definition["steps"], recording["steps"], Runner(server, run).run(scenario.definition), strict=True)
     for number, (step, want, got) in enumerate(steps, 1):
         if has_only_client_status(want, got):
             lines.append(f"  step {number}: {want['request']}{STATUS_NOTE}")
