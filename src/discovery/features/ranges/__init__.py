@@ -17,7 +17,7 @@ _METHODS: Final[tuple[Method[Any, Any], ...]] = (
 _COMMANDS: Final = (*schema.COMMANDS, *backup_schema.COMMANDS)
 
 RANGES: Final = Capability(
-    "ranges", commands=_COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
+    schema.CAPABILITY_NAME, commands=_COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
 )
 
 FEATURE: Final = Feature(

@@ -24,6 +24,8 @@ from discovery.model.records import DirEntry, Record, Session
 
 from .spans import MAIN, Ownership, Span, join_spans
 
+CAPABILITY_NAME: Final = "ranges"
+
 # --- Range table ------------------------------------------------------------------------------------------------------
 
 

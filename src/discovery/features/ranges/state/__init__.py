@@ -7,7 +7,6 @@ have the two sides of a move, and `table.py` has the range table.
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
-from discovery.features.ranges import RANGES
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.backup_schema import RemoveRetired, Retire
 from discovery.features.ranges.spans import Ownership
@@ -186,7 +185,7 @@ class State(FeatureState):
             self._owner.move = None
             self._owner.set_phase(table.next_id - 1, 0, s.DROPPED)
             self.stored_table.put(table)
-            self._core.used_capabilities.add(RANGES.name)
+            self._core.used_capabilities.add(s.CAPABILITY_NAME)
 
     def _retire(self, command: Retire) -> Steps[int]:
         yield from self._end_attempt()
