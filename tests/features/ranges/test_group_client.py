@@ -23,7 +23,7 @@ from discovery.transport.rpc.server import RpcServer
 
 RANGE = 7
 WRITE = KVSRequest(op="set", dir_ent=DirEntry(key="a"))
-BOUND = {each: each for each in (bind_method(method, RANGE) for method in (PROBE, methods.KVS_APPLY, methods.KVS_GET))}
+BOUND = {str(each): each for each in (bind_method(method, RANGE) for method in (PROBE, methods.KVS_APPLY, methods.KVS_GET))}
 
 
 class Process:
@@ -33,7 +33,7 @@ class Process:
         self.is_leader = False
         self.executed: list[Any] = []
         self.before_reply: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
-        self.listener = Listener({RPC_MULTIPLEXED: RpcServer(self._execute, {**BOUND}).accept_multiplexed}, max_per_client=2)
+        self.listener = Listener({RPC_MULTIPLEXED: RpcServer(self._execute, BOUND).accept_multiplexed}, max_per_client=2)
 
     def take_over(self, connection: socket.socket, _client: str) -> None:
         self.listener.take_over(connection.dup())
@@ -68,8 +68,8 @@ async def rig() -> AsyncIterator[Rig]:
     server = join_host_port(*await rig.port.start("127.0.0.1", 0))
     rig.addresses = [join_child_address(server, number) for number in rig.running]
     async with AsyncExitStack() as cleanup:
-        for part in (rig.port, rig.client, *(each.listener for each in rig.processes)):
-            cleanup.push_async_callback(part.close)
+        for close in (rig.port.close, rig.client.close, *(each.listener.close for each in rig.processes)):
+            cleanup.push_async_callback(close)
         yield rig
 
 

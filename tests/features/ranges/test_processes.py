@@ -54,10 +54,14 @@ class SecureCluster(RangeCluster):
         """Call the range without an agent. `pair` is a certificate and its key. None: without TLS."""
         range_id = self.wait_until_healthy(PREFIX)["ID"]
         addresses = list_process_addresses(self)
-        options = pair and TlsOptions(ca_file=self.authority.file, cert_file=pair[0], key_file=pair[1], verify_outgoing=True)
+        tls = (
+            Tls(TlsOptions(ca_file=self.authority.file, cert_file=pair[0], key_file=pair[1], verify_outgoing=True))
+            if pair
+            else None
+        )
 
         async def run() -> Any:
-            client = GroupClient(Dialer(options and Tls(options)), lambda _: addresses, hold_time=TIMEOUT_SECONDS if pair else 0)
+            client = GroupClient(Dialer(tls), lambda _: addresses, hold_time=TIMEOUT_SECONDS if pair else 0)
             try:
                 return await client.call(range_id, method, request)
             finally:
