@@ -60,7 +60,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 PURE = (
     "acl", "gossip", "model", "raft", "state", "wire",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot",
-    "features.ranges.backup_schema", "features.ranges.spans",
+    *(f"features.ranges.{part}" for part in ("backup_schema", "control", "logic", "routing_schema", "spans")),
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {

@@ -1,9 +1,8 @@
 """The part of each group's leader in moves."""
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 
-from discovery.features.ranges.logic.moves import abort_long_freezes, drive_move
+from discovery.features.ranges.logic.moves import FreezeLimit, drive_move
 from discovery.features.ranges.schema import RangeTable
 from discovery.telemetry import fields
 
@@ -22,4 +21,4 @@ def install(link: LeaderLink, get_table: Callable[[], RangeTable], wait_for_tabl
             await wait_for_table()
 
     link.add_duty("move", drive)
-    link.add_duty("freeze timeout", partial(abort_long_freezes, link))
+    link.add_duty("freeze timeout", FreezeLimit(link).run)

@@ -10,6 +10,7 @@ from typing import Final
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import GROUP, State
+from discovery.model.errors import RequestFailed
 
 from .group_leader import GroupLeader
 
@@ -30,6 +31,11 @@ async def drive_move(leader: GroupLeader, move: s.Move) -> None:
         target = await leader.propose(move.target, s.Own(move.id, source.attempt, source.index))
     if _is_in(target, move, s.OWNED):
         await leader.propose(MAIN, s.Publish(move.id))
+    elif target.move_id <= move.id:
+        raise RequestFailed(
+            f"move {move.id} cannot end: its source has released the keys {move.span}, but its target has lost them in a"
+            " recovery; restore a backup"
+        )
 
 
 async def _take_from_source(leader: GroupLeader, move: s.Move, target: s.MoveStatus) -> s.MoveStatus:
@@ -66,12 +72,23 @@ async def cancel_move(leader: GroupLeader, move: s.Move) -> bool:
     return _is_in(await leader.propose(move.source, s.Drop(move.id)), move, s.DROPPED)
 
 
-async def abort_long_freezes(leader: GroupLeader) -> None:
-    """Abort each attempt that has frozen keys of the leader's group for too long. Runs until it raises `DiscoveryError`."""
-    while True:
-        status = leader.store.feature(State).status
-        if not await leader.wait([GROUP], MAX_FREEZE_SECONDS if status.phase == s.FROZEN else None):
-            await leader.propose(leader.group, s.Abort(status.move_id, status.attempt))
+class FreezeLimit:
+    """Task of the source's leader that aborts an attempt which has frozen keys for too long."""
+
+    def __init__(self, leader: GroupLeader) -> None:
+        self._leader = leader
+        self._overdue: s.MoveStatus | None = None
+        """Freeze whose time is over. If its `Abort` fails, the next run must not wait again."""
+
+    async def run(self) -> None:
+        """Watch the leader's group until a proposal raises `DiscoveryError`."""
+        leader = self._leader
+        while True:
+            status = leader.store.feature(State).status
+            if status == self._overdue:
+                await leader.propose(leader.group, s.Abort(status.move_id, status.attempt))
+            elif not await leader.wait([GROUP], MAX_FREEZE_SECONDS if status.phase == s.FROZEN else None):
+                self._overdue = status
 
 
 def _is_in(status: s.MoveStatus, move: s.Move, *phases: str) -> bool:

@@ -12,7 +12,6 @@ from discovery.model import commands as c
 from discovery.model.identifiers import fold
 from discovery.model.requests import IndexedSessions
 from discovery.state.session import SESSIONS
-from discovery.state.store import StateStore
 
 from .group_leader import GroupLeader
 
@@ -26,15 +25,16 @@ async def prepare_locks(leader: GroupLeader, command: c.KV | c.Txn) -> c.KV | c.
     First releases the wanted locks if their sessions have ended. Raises `Moved`, or the `DiscoveryError` of a call. In both cases
     the write has not been executed.
     """
-    locks = _list_locks(command)
+    locks = list_locks(command)
     if not locks:
         return command
-    _require_writable(leader.store, locks)
+    if (owner := leader.store.kv.owner) is not None:
+        # The holder of a key that is still moving here is not known yet.
+        for lock in locks:
+            owner.check_write(lock.op, lock.key, lock.value)
     rows = (leader.store.kv.rows.get(lock.key) for lock in locks)
     ids = {fold(lock.session) for lock in locks} | {row.session for row in rows if row is not None}
     living = await _end_missing(leader, ids - {""})
-    # A frozen lock is released later, and the caller would miss the lock-delay that starts then.
-    _require_writable(leader.store, locks)
     return WithSessions(living.sessions, command)
 
 
@@ -67,14 +67,9 @@ async def _end_missing(leader: GroupLeader, ids: Collection[str]) -> IndexedSess
     return living
 
 
-def _list_locks(command: c.KV | c.Txn) -> list[c.KV]:
+def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
+    """Return the operations of a write that acquire a lock."""
     if isinstance(command, c.KV):
         return [command] if command.op == "lock" else []
     entries = (op.kv.dir_ent for op in command.request.ops if op.kv is not None and op.kv.verb == "lock")
     return [c.KV("lock", entry.key, entry.value, session=entry.session) for entry in entries]
-
-
-def _require_writable(store: StateStore, locks: list[c.KV]) -> None:
-    if (owner := store.kv.owner) is not None:
-        for lock in locks:
-            owner.check_write(lock.op, lock.key, lock.value)

@@ -1,0 +1,43 @@
+"""Simulation of ranges with the first seeds. `python -m tests.features.ranges.simulation` runs more, and repeats single ones."""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from .__main__ import simulate
+
+# The seeds need 20 seconds of processor time, of which a busy machine gives little.
+pytestmark = pytest.mark.timeout(900)
+
+SEEDS = 200
+SECONDS = 5
+REQUIRED_EVENTS = (
+    "cancel", "create", "delete", "merge", "split",
+    "election", "late requests", "long outage", "phase aborted", "reload", "repeated steps",
+    "tombstones reaped", "writes with unknown outcome",
+    "KVS.Apply done", "KVS.Get done", "KVS.List done", "KVS.ListKeys done", "Txn.Apply done", "locks acquired",
+    "locks released by Abort", "locks released by EndSession", "locks released by Own",
+)  # fmt: skip
+
+
+def test_simulated_ranges_keep_their_invariants() -> None:
+    events: Counter[str] = Counter()
+    for seed in range(SEEDS):
+        failure, counters = simulate(seed, SECONDS)
+        assert not failure, f"{failure}\nRepeat it with: python -m {__package__} --seed {seed} --seconds {SECONDS}"
+        events.update(counters)
+    assert [name for name in REQUIRED_EVENTS if not events[name]] == []
+
+
+def test_seed_repeats_its_run_in_another_process() -> None:
+    def count_events(hash_seed: str) -> str:
+        command = [sys.executable, "-m", __package__, "--seeds", "2"]
+        environment = os.environ | {"PYTHONHASHSEED": hash_seed}
+        output = subprocess.check_output(command, cwd=Path(__file__).parents[4], env=environment, text=True)
+        return output.splitlines()[-1]
+
+    assert count_events("1") == count_events("2")
