@@ -170,6 +170,7 @@ SQL:
 Ranges:
   ranges.processes: Largest number of processes in which a server holds ranges. Defaults to its cores minus one, from 1 to 8.
   ranges.zone_tag: Key in `node_meta` that names the zone of a server. The replicas of a range are placed in different zones.
+  ranges.merge_after: Time for which two neighbouring ranges must stay small until they are merged.
   ranges.repair_after: Time after which the replicas of a failed server are replaced on other servers.
   ranges.data_dir: Directory for the logs and snapshots of ranges, such as one on a second disk. Defaults to `ranges` in `data_dir`.
 

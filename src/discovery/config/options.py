@@ -308,6 +308,7 @@ class Ranges(Section, frozen=True, kw_only=True):
     zone_tag: str = "zone"
     """Key in `node_meta` whose value is the zone of a server."""
     repair_after: Seconds = 300.0
+    merge_after: Seconds = 600.0
     data_dir: str = ""
     """Empty: `ranges` in the agent's `data_dir`."""
 

@@ -57,6 +57,7 @@ _POSITIVE: Final = (
     "backup.timeout",
     "dns_config.recursor_timeout",
     "ranges.processes",
+    "ranges.merge_after",
     "ranges.repair_after",
     "retry_interval",
     "retry_interval_wan",

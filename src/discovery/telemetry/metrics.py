@@ -298,7 +298,7 @@ class Metrics:
         self.ranges_without_leader = self._gauge("ranges.without_leader", "Ranges whose keys are unavailable")
         self.ranges_failure_tolerance = self._gauge("ranges.failure_tolerance", "Replicas that the weakest range may lose")
         self.ranges_size_bytes = self._gauge("ranges.size_bytes", "Size of the keys and values in all ranges")
-        self.ranges_max_size_usage = self._gauge("ranges.max_size_usage", "Highest share of its size limit that a range uses")
+        self.ranges_max_size_usage = self._gauge("ranges.max_size_usage", "Highest share of its size limit that a prefix uses")
         for alerting in (self.ranges_unhealthy, self.ranges_without_leader, self.ranges_max_size_usage):
             alerting.set(0)
         self.sql_connections = self._gauge("sql.connections", "Clients that are logged in to the SQL port")

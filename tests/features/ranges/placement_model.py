@@ -3,14 +3,18 @@
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 from discovery.features.ranges.control import CreateRequest, MemberReport, ReplicaReport
 from discovery.features.ranges.logic import declarations
 from discovery.features.ranges.logic.membership import Step, choose_member_change
-from discovery.features.ranges.logic.placement import choose_action
+from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
+from discovery.features.ranges.logic.prefixes import list_small_neighbours
+from discovery.features.ranges.logic.split_point import find_split_key
 from discovery.features.ranges.logic.survey import ServerView, Survey
-from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
+from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica, RangeTable
 from discovery.features.ranges.state.table import publish_move
+from discovery.model.records import DirEntry
 
 
 @dataclass
@@ -19,6 +23,16 @@ class Group:
 
     members: dict[int, bool] = field(default_factory=dict)
     leader: int = 0
+
+
+def choose_split_key(sizes: dict[str, int], prefix: RangedPrefix) -> str:
+    rows = [DirEntry(key=key, value=bytes(size)) for key, size in sorted(sizes.items())]
+    steps = find_split_key([rows], sum(len(key) + size for key, size in sizes.items()), prefix)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return str(end.value)
 
 
 class Model:
@@ -34,6 +48,9 @@ class Model:
         self.caught_up: set[int] = set()
         self.reports: dict[int, ReplicaReport] = {}
         self.overdue: set[int] = set()
+        self.needless_boundaries: set[str] = set()
+        self.sizes: dict[str, int] = {}
+        """Size of each key's value."""
         self.events: list[str] = []
         for zone in zones:
             self.add_server(zone.strip())
@@ -45,12 +62,12 @@ class Model:
     def set_up(self, name: str, is_up: bool) -> None:
         self.servers[name] = self.servers[name]._replace(is_up=is_up)
 
-    def create(self, prefix: str, replicas: int = 3) -> None:
-        self.table = declarations.create_prefix(self.survey, CreateRequest(prefix=prefix, replicas=replicas))
+    def create(self, prefix: str, replicas: int = 3, **settings: Any) -> None:
+        self.table = declarations.create_prefix(self.survey, CreateRequest(prefix=prefix, replicas=replicas, **settings))
 
     @property
     def survey(self) -> Survey:
-        return Survey(self.table, self.servers, self.reports, self.overdue)
+        return Survey(self.table, self.servers, self.reports, self.overdue, self.needless_boundaries)
 
     def list_holders(self, position: int = 0) -> list[str]:
         return sorted(each.server for each in self.table.ranges[position].replicas)
@@ -80,6 +97,10 @@ class Model:
     def let_repair_time_pass(self) -> None:
         self.report()
         self.overdue = {each.id for each in self.list_replicas() if each.id not in self.reports}
+
+    def let_merge_time_pass(self) -> None:
+        neighbours = (list_small_neighbours(self.survey, prefix) for prefix in self.table.prefixes)
+        self.needless_boundaries = {key for pairs in neighbours for key, _, _ in pairs}
 
     def run_servers(self) -> None:
         """Create and delete directories, and let learners catch up."""
@@ -134,6 +155,7 @@ class Model:
         self.reports = {}
         for row in self.table.ranges:
             group = self.groups.get(row.id, Group())
+            size, split_key = self._measure(row)
             for replica in row.replicas:
                 if self.is_running(replica.id):
                     is_member = replica.id in group.members
@@ -142,26 +164,46 @@ class Model:
                         is_leader=replica.id == group.leader and self.has_majority(group),
                         last_index=int(is_member),
                         members=self._list_members(group) if is_member else (),
+                        size=size,
+                        split_key=split_key,
                     )
                 elif replica.started and self.servers[replica.server].is_up:
                     self.reports[replica.id] = ReplicaReport(id=replica.id, lost=True)
         self.overdue -= self.reports.keys()
+
+    def _measure(self, row: Range) -> tuple[int, str]:
+        keys = sorted(key for key in self.sizes if row.span and key in row.span)
+        size, prefix = sum(len(key) + self.sizes[key] for key in keys), self.table.find_prefix(row.prefix)
+        if prefix is None or not 0 < prefix.split_size < size:
+            return size, ""
+        return size, choose_split_key({key: self.sizes[key] for key in keys}, prefix)
 
     def control(self) -> None:
         """Take all actions that the last reports permit, however old these are."""
         for _ in range(200):
             action = choose_action(self.survey)
             if action is None:
+                self._balance_leaders()
                 return
             self._check(action.table)
             self.table = action.table
             self.events.append(action.event)
         raise AssertionError(f"the controller does not wait for reports: {self.events[-10:]}")
 
+    def _balance_leaders(self) -> None:
+        if chosen := choose_new_leader(self.survey):
+            row, replica = chosen
+            self.groups[row.id].leader = replica.id
+            self.report()
+
     def _check(self, table: RangeTable) -> None:
         old_ids = {each.id for each in self.list_replicas()}
         for row in self.table.ranges:
             assert table.find_range(row.id) or not (row.span or self.table.find_move(row.id)), "a range with keys was dropped"
+        for move in table.moves:
+            source = table.ownership_of(move.source)
+            assert source.owns_span(move.span), "a move takes keys that its source lacks"
+            assert [each for each in table.moves if {each.source, each.target} & {move.source, move.target}] == [move]
         for row in table.ranges:
             ids = {each.id for each in row.replicas}
             assert len({each.server for each in row.replicas}) == len(row.replicas), "two replicas share a server"
@@ -171,5 +213,5 @@ class Model:
 
     def finish_moves(self) -> None:
         for move in self.table.moves:
-            if self.groups[move.source or move.target].leader:
+            if all(self.groups[each].leader for each in (move.source, move.target) if each):
                 self.table = publish_move(self.table, move)

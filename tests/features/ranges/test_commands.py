@@ -49,7 +49,7 @@ def test_operator_creates_inspects_drains_and_deletes_a_range(tmp_path: Path) ->
 
         run_command(agent, "range", "update", "-max-size=1kB", "é ?/")
         assert json.loads(run_command(agent, "range", "list", "-format=json"))["Prefixes"][0]["MaxSize"] == 1000
-        assert read_findings(agent)['Range 1 ("é ?/") uses 1000B of 1000B.'] == "error"
+        assert read_findings(agent)['Ranged prefix "é ?/" uses 1000B of 1000B.'] == "error"
         expected = {"count": 1, "unhealthy": 0, "without_leader": 0, "failure_tolerance": 1, "max_size_usage": 1}
         until(lambda: read_gauges(cluster.leader()).items() >= expected.items(), "the gauges of the leader")
         with pytest.raises(AssertionError, match="needs no recovery"):

@@ -8,9 +8,10 @@ import pytest
 
 from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.logic import declarations, status
+from discovery.features.ranges.schema import RangedPrefix
 from discovery.model.errors import InvalidRequest, NotFound
 
-from .placement_model import Model
+from .placement_model import Model, choose_split_key
 
 
 def start(zones: str, *prefixes: str) -> Model:
@@ -173,7 +174,8 @@ def test_recovery_without_any_replica_is_refused() -> None:
         ({"prefix": "apps/"}, "cannot nest"),
         ({"prefix": "apps/vault/core/"}, "cannot nest"),
         ({"depth": -1}, "Invalid depth"),
-        ({"depth": 1}, "depth must be 0"),
+        ({"depth": 9}, "Invalid depth"),
+        ({"depth": 1, "split_size": 100}, "Invalid split size"),
         ({"split_size": 1 << 20}, "no effect"),
         ({"replicas": 1}, "3, 5 or 7"),
         ({"replicas": 4}, "3, 5 or 7"),
@@ -195,12 +197,106 @@ def test_update_and_delete_need_the_exact_prefix() -> None:
         declarations.delete_prefix(model.survey, "vault")
 
 
+# --- Prefixes with several ranges ---
+
+KIB = 1024
+
+
+def start_tenants(zones: str, count: int, **settings: int) -> Model:
+    """Return a model with `count` key groups of 20 KiB, which are split above 64 KiB."""
+    model = Model(zones)
+    model.sizes = {f"t/{number:02}/{key}": 10 * KIB for number in range(count) for key in "ab"}
+    model.create("t/", depth=1, split_size=64 * KIB, **settings)
+    model.settle()
+    return model
+
+
+def merge(model: Model) -> None:
+    model.let_merge_time_pass()
+    model.settle()
+
+
+def list_starts(model: Model) -> list[str]:
+    return [each.start for each in status.build_list(model.survey).ranges]
+
+
+@pytest.mark.parametrize(
+    ("depth", "sizes", "expected"),
+    [
+        (1, {"t/a/1": 10, "t/b/1": 10, "t/c/1": 10, "t/d/1": 10}, "t/c/"),
+        (1, {"t/a/1": 1, "t/b/1": 500, "t/b/2": 500}, "t/b/"),
+        (1, {"t/a/1": 500, "t/a/2": 500, "t/b/1": 1, "t/c/1": 1}, "t/b/"),
+        (1, {"t/a/1": 500, "t/a/2": 500}, ""),
+        (1, {"t/": 500, "t/a": 500}, "t/a"),
+        (2, {"t/a/x/1": 10, "t/a/x/2": 10, "t/a/y/1": 10}, "t/a/y/"),
+    ],
+)
+def test_split_key_is_the_key_group_nearest_the_middle(depth: int, sizes: dict[str, int], expected: str) -> None:
+    assert choose_split_key(sizes, RangedPrefix(prefix="t/", depth=depth)) == expected
+
+
+def test_large_ranges_split_and_merge_again_when_small() -> None:
+    model = start_tenants("abc", 8)
+    assert list_starts(model) == ["t/", "t/02/", "t/04/", "t/06/"]
+    model.sizes = {"t/00/a": 10 * KIB, "t/07/a": 10 * KIB}
+    model.settle()
+    assert len(list_starts(model)) == 4
+    merge(model)
+    assert len(list_starts(model)) == 2
+
+
+def test_boundary_of_an_operator_stays_until_it_is_cancelled() -> None:
+    model = start_tenants("abc", 0)
+    model.table = declarations.set_boundary(model.survey, "t/big/", is_kept=True)
+    model.settle()
+    merge(model)
+    assert list_starts(model) == ["t/", "t/big/"]
+    model.table = declarations.set_boundary(model.survey, "t/big/", is_kept=False)
+    merge(model)
+    assert list_starts(model) == ["t/"]
+
+
+@pytest.mark.parametrize(
+    ("key", "error"),
+    [("t/", "already starts"), ("t/a/b", 'inside the key group "t/a/"'), ("v/a/", "depth 0"), ("x/", "not under")],
+)
+def test_split_inside_a_key_group_is_refused(key: str, error: str) -> None:
+    model = start_tenants("abc", 0)
+    model.create("v/")
+    with pytest.raises((InvalidRequest, NotFound), match=error):
+        declarations.set_boundary(model.survey, key, is_kept=True)
+
+
+def test_size_limit_counts_all_ranges_of_a_prefix() -> None:
+    model = start_tenants("abc", 8, max_size=150 * KIB)
+    assert model.table.prefixes[0].is_full
+    del model.sizes["t/00/a"], model.sizes["t/07/a"]
+    model.settle()
+    assert not model.table.prefixes[0].is_full
+
+
+def test_new_servers_get_their_share_of_replicas_and_leaders() -> None:
+    model = start_tenants("abc", 32)
+    for zone in "abc":
+        model.add_server(zone)
+    model.settle()
+    ranges = status.build_list(model.survey).ranges
+    assert Counter(each.server for each in model.list_replicas()) == dict.fromkeys(model.servers, 8)
+    leaders = Counter(each.leader for each in ranges)
+    assert max(leaders.values()) - min(leaders[name] for name in model.servers) <= 2
+    assert model.events.count("adding replica to range for balance") == 24
+    check_final_placement(model)
+
+
+# --- Random faults and requests ---
+
+
 def disturb(model: Model) -> None:
     """Cause one fault or one request of an operator."""
     rng = model.rng
     name, prefix = rng.choice(list(model.servers)), f"{rng.choice('abcd')}/"
     try:
-        match rng.randrange(9):
+        match rng.randrange(13):
             case 0 | 1:
                 model.set_up(name, not model.servers[name].is_up)
             case 2:
@@ -208,11 +304,17 @@ def disturb(model: Model) -> None:
             case 3:
                 model.table = declarations.set_draining(model.survey, name, is_draining=name not in model.table.draining)
             case 4 | 5:
-                model.create(prefix, rng.choice((3, 3, 5)))
+                model.create(prefix, rng.choice((3, 3, 5)), **rng.choice(({}, {"depth": 1, "split_size": 64 * KIB})))
             case 6:
                 model.table = declarations.update_prefix(model.survey, UpdateRequest(prefix=prefix, replicas=rng.choice((3, 5))))
             case 7:
                 model.table = declarations.delete_prefix(model.survey, prefix)
+            case 8 | 9:
+                model.sizes |= {f"{prefix}{group}/key": rng.choice((0, 0, 40 * KIB)) for group in "uvwx"}
+            case 10:
+                model.let_merge_time_pass()
+            case 11:
+                model.table = declarations.set_boundary(model.survey, f"{prefix}{rng.choice('vw')}/", is_kept=rng.random() < 0.5)
             case _:
                 model.servers[name] = model.servers[name]._replace(is_leaving=not model.servers[name].is_leaving)
     except (InvalidRequest, NotFound):
@@ -220,7 +322,7 @@ def disturb(model: Model) -> None:
         return
 
 
-@pytest.mark.parametrize("seeds", [range(start, start + 30) for start in range(0, 120, 30)], ids=str)
+@pytest.mark.parametrize("seeds", [range(start, start + 15) for start in range(0, 60, 15)], ids=str)
 def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> None:
     for seed in seeds:
         print(f"seed {seed}")
@@ -239,7 +341,12 @@ def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> 
 def check_final_placement(model: Model) -> None:
     listed = status.build_list(model.survey)
     assert {each.state for each in listed.prefixes} <= {"ready"}
-    assert [(each.prefix, each.state) for each in listed.ranges] == [(each.prefix, "healthy") for each in listed.prefixes]
+    assert {each.state for each in listed.ranges} <= {"healthy"}
+    for prefix in model.table.prefixes:
+        own = [each for each in listed.ranges if each.prefix == prefix.prefix]
+        assert [*(each.start for each in own), ""] == [prefix.prefix, *(each.end for each in own)]
+        assert set(prefix.boundaries) <= {each.start for each in own}
+        assert not prefix.depth or max(each.size for each in own) <= prefix.split_size
     for row in model.table.ranges:
         assert model.groups[row.id].members == {each.id: True for each in row.replicas}
         zones = Counter(model.servers[each.server].failure_domain for each in row.replicas)

@@ -143,6 +143,7 @@ CASES: Final = (
     Case(ranges.RANGE_CREATE, ranges.CreateRequest(prefix="none"), ("operator:write",)),
     Case(ranges.RANGE_UPDATE, ranges.UpdateRequest(prefix="none/"), ("operator:write",)),
     Case(ranges.RANGE_DELETE, ranges.DeleteRequest(prefix="none/"), ("operator:write",)),
+    Case(ranges.RANGE_SPLIT, ranges.SplitRequest(key="none/a/"), ("operator:write",)),
     Case(ranges.RANGE_DRAIN, ranges.DrainRequest(server="none"), ("operator:write",)),
     Case(ranges.RANGE_RECOVER, ranges.RecoverRequest(id=1), ("operator:write",)),
     Case(AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),

@@ -24,6 +24,9 @@ _POLL_SECONDS: Final = 0.25
 _OUTAGE_SECONDS: Final = 60.0
 """Time for which a waiting command tolerates failed requests, as during an election."""
 _CONFIRMATION: Final = "yes"
+_NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
+_SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}
+"""Fields of the settings of a prefix, by their flags."""
 
 
 def _read_list(client: Client) -> RangeList:
@@ -66,13 +69,14 @@ def _read_prefix(args: Arguments) -> str:
 
 
 def _read_settings(args: Arguments) -> dict[str, int]:
-    settings = {"Replicas": args.number("replicas")} if "replicas" in args.explicit else {}
-    if "max-size" in args.explicit:
-        text = args.text("max-size")
-        try:
-            settings["MaxSize"] = 0 if text == "0" else parse_size(text)
-        except ValueError as error:
-            raise CommandError(f'Invalid -max-size "{text}": {error}') from None
+    settings = {field: args.number(flag) for flag, field in _NUMBERS.items() if flag in args.explicit}
+    for flag, field in _SIZES.items():
+        if flag in args.explicit:
+            text = args.text(flag)
+            try:
+                settings[field] = 0 if text == "0" else parse_size(text)
+            except ValueError as error:
+                raise CommandError(f'Invalid -{flag} "{text}": {error}') from None
     return settings
 
 
@@ -100,7 +104,7 @@ def _create(args: Arguments) -> None:
 def _update(args: Arguments) -> None:
     prefix = _read_prefix(args)
     if not (settings := _read_settings(args)):
-        raise CommandError("Nothing to update: pass -replicas or -max-size")
+        raise CommandError("Nothing to update: pass -replicas, -max-size or -split-size")
     with error_context("Error updating range"):
         create_client(args).put(f"{_PATH}/prefix/{prefix}", settings)
     print_result(args, f'Updated the settings of "{prefix}"', {"Prefix": prefix} | settings)
@@ -118,6 +122,26 @@ def _delete(args: Arguments) -> None:
     is_done = _wait(args, "Moving keys into the main group", describe_rest)
     text = f'The keys under "{prefix}" {"are in" if is_done else "are moving into"} the main group'
     print_result(args, text, {"Prefix": prefix, "Done": is_done})
+
+
+def _split(args: Arguments) -> None:
+    require_arguments(1, args.positional, "Missing KEY argument")
+    key, client = args.positional[0], create_client(args)
+
+    def describe_rest() -> str:
+        status = _read_list(client)
+        if not (prefix := next((each.prefix for each in status.prefixes if key.startswith(each.prefix)), "")):
+            raise CommandError(f'Error splitting range: the ranged prefix of "{key}" was deleted meanwhile')
+        is_split = any(each.end == key for each in status.ranges if each.prefix == prefix)
+        return "" if is_split else _describe_ranges(status, prefix)
+
+    with error_context("Error splitting range"):
+        (client.delete if args.flag("cancel") else client.put)(f"{_PATH}/split/{key}")
+    if args.flag("cancel"):
+        print_result(args, f'The ranges at "{key}" may merge again', {"Key": key, "Done": True})
+        return
+    is_done = _wait(args, "Moving keys into a new range", describe_rest)
+    print_result(args, f'A range {"starts" if is_done else "will start"} at "{key}"', {"Key": key, "Done": is_done})
 
 
 # --- List ---
@@ -221,6 +245,10 @@ _MAX_SIZE: Final = Flag(
     help="Size of keys and values, such as 8GiB, above which writes that add data fail. 0 means no limit.",
     metavar="size",
 )
+_SPLIT_SIZE: Final = Flag("split-size", help="Size above which a range is split. The default is 64MiB.", metavar="size")
+_DEPTH: Final = Flag(
+    "depth", FlagType.UINT, "Number of path segments after the prefix that name a key group. With 0, the range is never split."
+)
 
 RANGE: Final = Group(
     "range",
@@ -230,13 +258,17 @@ RANGE: Final = Group(
             "range create [options] PREFIX",
             "Moves the keys under a prefix into a range",
             _create,
-            (*_FLAGS, _REPLICAS._replace(default=DEFAULT_REPLICAS), _MAX_SIZE, _DETACH),
+            (*_FLAGS, _REPLICAS._replace(default=DEFAULT_REPLICAS), _MAX_SIZE, _DEPTH, _SPLIT_SIZE, _DETACH),
             "PREFIX ends with a slash. Clients can use the keys meanwhile. Afterwards, a transaction that has one of these keys "
-            "cannot have other keys. The first use ends the possibility of a rollback to a release without ranges.",
+            "cannot have keys of another key group. The first use ends the possibility of a rollback to a release without "
+            "ranges.",
         ),
         "list": Action("range list [options]", "Lists the ranges with their replicas and state", _list, _FLAGS),
         "update": Action(
-            "range update [options] PREFIX", "Changes the settings of a ranged prefix", _update, (*_FLAGS, _REPLICAS, _MAX_SIZE)
+            "range update [options] PREFIX",
+            "Changes the settings of a ranged prefix",
+            _update,
+            (*_FLAGS, _REPLICAS, _MAX_SIZE, _SPLIT_SIZE),
         ),
         "delete": Action(
             "range delete [options] PREFIX",
@@ -244,6 +276,13 @@ RANGE: Final = Group(
             _delete,
             (*_FLAGS, _DETACH),
             "No key is deleted. Every server needs enough memory for them.",
+        ),
+        "split": Action(
+            "range split [options] KEY",
+            "Splits a range at a key group, for example to spread its writes",
+            _split,
+            (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow a merge there again.", excludes=("detach",))),
+            "KEY is the name of a key group, such as tenants/big/ under a prefix with -depth=1. The ranges are not merged again.",
         ),
         "drain": Action(
             "range drain [options] SERVER",

@@ -48,6 +48,13 @@ class DeleteRequest(Request, frozen=True, kw_only=True):
     prefix: str = ""
 
 
+class SplitRequest(Request, frozen=True, kw_only=True):
+    """Request that a range start at the key group `key`. `cancel` allows a merge there again."""
+
+    key: str = ""
+    cancel: bool = False
+
+
 class DrainRequest(Request, frozen=True, kw_only=True):
     """Request to move all replicas away from a server, which is given by name or ID. It may be repeated."""
 
@@ -81,6 +88,7 @@ class PrefixStatus(Record, frozen=True, kw_only=True):
     replicas: int = always(int)
     max_size: int = always(int)
     split_size: int = always(int)
+    size: int = always(int)
     state: str = always(str)
 
 
@@ -139,7 +147,8 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     """State of a replica whose directory exists. `lost`: it does not, although the replica was started once.
 
     `members` is the Raft configuration that the replica knows. Only a leader knows their health. `last_term` and `last_index`
-    describe the last entry of the log. `size` is in bytes, and `write_rate` per second.
+    describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
+    too large into halves.
     """
 
     id: int
@@ -152,6 +161,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     keys: int = 0
     size: int = 0
     write_rate: float = 0.0
+    split_key: str = ""
 
 
 class ServerReport(Record, frozen=True, kw_only=True):
@@ -166,6 +176,7 @@ class ServerReport(Record, frozen=True, kw_only=True):
 RANGE_CREATE: Final = Method("Range.Create", CreateRequest, Empty, write=True)
 RANGE_UPDATE: Final = Method("Range.Update", UpdateRequest, Empty, write=True)
 RANGE_DELETE: Final = Method("Range.Delete", DeleteRequest, Empty, write=True)
+RANGE_SPLIT: Final = Method("Range.Split", SplitRequest, Empty, write=True)
 RANGE_DRAIN: Final = Method("Range.Drain", DrainRequest, DrainReply, write=True)
 RANGE_RECOVER: Final = Method("Range.Recover", RecoverRequest, RecoverReply, write=True)
 RANGE_LIST: Final = Method("Range.Status", DCSpecificRequest, RangeList)
@@ -175,6 +186,7 @@ METHODS: Final[tuple[Method[Any, Any], ...]] = (
     RANGE_CREATE,
     RANGE_UPDATE,
     RANGE_DELETE,
+    RANGE_SPLIT,
     RANGE_DRAIN,
     RANGE_RECOVER,
     RANGE_LIST,

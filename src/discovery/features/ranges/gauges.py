@@ -18,5 +18,4 @@ def install(metrics: Metrics, read_status: Callable[[], RangeList]) -> None:
 
 
 def _find_highest_usage(status: RangeList) -> float:
-    limits = {each.prefix: each.max_size for each in status.prefixes if each.max_size}
-    return max((each.size / limits[each.prefix] for each in status.ranges if each.prefix in limits), default=0.0)
+    return max((each.size / each.max_size for each in status.prefixes if each.max_size), default=0.0)

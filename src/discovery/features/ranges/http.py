@@ -9,6 +9,7 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest
 
@@ -18,10 +19,15 @@ _MISSING_PREFIX: Final = "Missing prefix"
 
 
 class PrefixSettings(Record, frozen=True, kw_only=True):
-    """Settings of a ranged prefix. A missing one has its default, or stays as it is. `MaxSize` is in bytes; 0 means no limit."""
+    """Settings of a ranged prefix. A missing one has its default, or stays as it is.
+
+    Sizes are in bytes. `MaxSize` 0 means no limit. `Depth` cannot change later; only above 0 is the prefix split at `SplitSize`.
+    """
 
     replicas: int | None = None
     max_size: int | None = None
+    depth: int | None = None
+    split_size: int | None = None
 
 
 _settings_body: Final = Decoder(PrefixSettings)
@@ -39,6 +45,8 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
         prefix=prefix,
         replicas=control.DEFAULT_REPLICAS if settings.replicas is None else settings.replicas,
         max_size=settings.max_size or 0,
+        depth=settings.depth or 0,
+        split_size=settings.split_size or 0,
         **context.request_fields(),
     )
     await context.call(control.RANGE_CREATE, request)
@@ -48,8 +56,14 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
 @documented("Changes the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def update_ranged_prefix(context: RequestContext) -> Reply:
     prefix, settings = context.require_subpath(_MISSING_PREFIX), await context.decode_body(_settings_body)
+    if settings.depth is not None:
+        raise InvalidRequest("The depth of a ranged prefix cannot change. Delete the prefix and create it again.")
     request = control.UpdateRequest(
-        prefix=prefix, replicas=settings.replicas, max_size=settings.max_size, **context.request_fields()
+        prefix=prefix,
+        replicas=settings.replicas,
+        max_size=settings.max_size,
+        split_size=settings.split_size,
+        **context.request_fields(),
     )
     await context.call(control.RANGE_UPDATE, request)
     return DONE
@@ -59,6 +73,22 @@ async def update_ranged_prefix(context: RequestContext) -> Reply:
 async def delete_ranged_prefix(context: RequestContext) -> Reply:
     request = control.DeleteRequest(prefix=context.require_subpath(_MISSING_PREFIX), **context.request_fields())
     await context.call(control.RANGE_DELETE, request)
+    return DONE
+
+
+@documented("Starts to split a range at a key group, and keeps that boundary.", subpath="{key}", params=COMMON)
+async def split_range(context: RequestContext) -> Reply:
+    return await _set_boundary(context, cancel=False)
+
+
+@documented("Allows the ranges at a key group to merge again.", subpath="{key}", params=COMMON)
+async def cancel_range_split(context: RequestContext) -> Reply:
+    return await _set_boundary(context, cancel=True)
+
+
+async def _set_boundary(context: RequestContext, *, cancel: bool) -> Reply:
+    request = control.SplitRequest(key=context.require_subpath("Missing key"), cancel=cancel, **context.request_fields())
+    await context.call(control.RANGE_SPLIT, request)
     return DONE
 
 
@@ -108,6 +138,9 @@ ROUTES: Final = (
         {"PUT": drain_server, "DELETE": cancel_server_drain},
         server_decides,
         originals=_CHANGE_SERVERS,
+    ),
+    Route(
+        "/v1/operator/range/split/", {"PUT": split_range, "DELETE": cancel_range_split}, server_decides, originals=_CHANGE_SERVERS
     ),
     Route("/v1/operator/range/recover/", {"POST": recover_range}, server_decides, originals=_CHANGE_SERVERS),
 )

@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
-from discovery.model.requests import IndexedSessions, QueryOptions, Request
+from discovery.model.requests import Empty, IndexedSessions, QueryOptions, Request
 
 from .routing_schema import RoutesReply
 
@@ -30,6 +30,14 @@ class SessionsRequest(QueryOptions, frozen=True, kw_only=True):
     ids: list[str] = always(new_list)
 
 
+class HandOverRequest(Request, frozen=True, kw_only=True):
+    """Request of the controller that a range's leader transfer its leadership to a replica."""
+
+    replica_id: int = 0
+
+
+HAND_OVER: Final = Method("Range.HandOver", HandOverRequest, Empty, write=True, servers_only=True)
+"""Only ranges have it, so it is not in `METHODS`."""
 MOVE_STEP: Final = Method("Range.MoveStep", StepRequest, bytes, write=True, servers_only=True)
 MOVE_CHUNK: Final = Method("Range.MoveChunk", ChunkRequest, bytes, servers_only=True)
 FIND_SESSIONS: Final = Method("Range.FindSessions", SessionsRequest, IndexedSessions, servers_only=True)

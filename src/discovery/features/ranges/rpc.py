@@ -30,7 +30,7 @@ def install(server: ServerContext) -> ServerRanges:
     routing.install(server)
     processes = ProcessManager(server)
     link = main.install(server, processes.groups.call)
-    controller = Controller(server, link)
+    controller = Controller(server, link, processes.groups.call)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
     gauges.install(server.metrics, lambda: controller.status() if controller.reports.are_known else RangeList())

@@ -38,6 +38,10 @@ class RangedPrefix(Record, frozen=True, kw_only=True):
     max_size: int = 0
     split_size: int = 0
     deleting: bool = False
+    boundaries: tuple[str, ...] = ()
+    """Keys at which an operator has split it. The ranges on both sides are never merged."""
+    is_full: bool = False
+    """Whether its ranges together have reached `max_size`."""
 
 
 class RangeReplica(Record, frozen=True, kw_only=True):
@@ -94,6 +98,10 @@ class RangeTable(Record, frozen=True, kw_only=True):
 
     def find_range(self, range_id: int) -> Range | None:
         return next((each for each in self.ranges if each.id == range_id), None)
+
+    def find_prefix_of(self, range_id: int) -> RangedPrefix | None:
+        row = self.find_range(range_id)
+        return self.find_prefix(row.prefix) if row else None
 
     def find_move(self, group: int) -> Move | None:
         """Return the move whose source or target is `group`."""
@@ -254,9 +262,13 @@ class EndSession(msgspec.Struct, array_like=True, tag=72, frozen=True):
 
 
 class SetMaxSize(msgspec.Struct, array_like=True, tag=73, frozen=True):
-    """Bytes of keys and values from which on a range refuses writes that add data. 0: no limit."""
+    """Bytes of keys and values from which on a range refuses writes that add data. 0: no limit.
+
+    With `is_full`, it refuses them at any size, because all ranges of its prefix together have reached the limit.
+    """
 
     max_size: int
+    is_full: bool = False
 
 
 COMMANDS: Final = (
@@ -273,6 +285,7 @@ class GroupRow(Record, frozen=True, kw_only=True):
     ownership: Ownership
     size: int = 0
     max_size: int = 0
+    is_full: bool = False
     status: MoveStatus = MoveStatus()
     move: Move | None = None
     delays: list[LockDelay] = always(new_list)

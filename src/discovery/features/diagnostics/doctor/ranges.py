@@ -20,15 +20,15 @@ def check_ranges(client: Client) -> Findings:
         if error.status == 404 or is_unavailable(RequestFailed(error.text)):
             return
         raise
-    limits = {prefix["Prefix"]: prefix["MaxSize"] for prefix in status["Prefixes"]}
-    problems = [finding for row in status["Ranges"] for finding in _check_range(row, limits.get(row["Prefix"], 0))]
+    problems = [finding for row in status["Ranges"] if row["State"] != "creating" for finding in _check_range(row)]
+    problems += [finding for prefix in status["Prefixes"] for finding in _check_size(prefix)]
     yield from problems
     if status["Ranges"] and not problems:
         tolerance = min(row["FailureTolerance"] for row in status["Ranges"])
         yield Finding(Level.OK, f"Healthy ranges: {len(status['Ranges'])}. Each may lose {tolerance} of its replicas.")
 
 
-def _check_range(row: dict[str, Any], max_size: int) -> Findings:
+def _check_range(row: dict[str, Any]) -> Findings:
     name = f'Range {row["ID"]} ("{row["Start"]}")'
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
     if not row["Leader"]:
@@ -40,7 +40,11 @@ def _check_range(row: dict[str, Any], max_size: int) -> Findings:
     elif not row["FailureTolerance"]:
         action = 'Run at least three servers, and keep three replicas ("discovery range update").'
         yield Finding(Level.WARNING, f"{name} stops if one server fails.", action)
-    if max_size and row["Size"] >= _NEARLY_FULL * max_size:
-        level = Level.ERROR if row["Size"] >= max_size else Level.WARNING
+
+
+def _check_size(prefix: dict[str, Any]) -> Findings:
+    size, max_size = prefix["Size"], prefix["MaxSize"]
+    if max_size and size >= _NEARLY_FULL * max_size:
+        level = Level.ERROR if size >= max_size else Level.WARNING
         action = 'Delete keys, or raise the limit with "discovery range update -max-size".'
-        yield Finding(level, f"{name} uses {format_size(row['Size'])} of {format_size(max_size)}.", action)
+        yield Finding(level, f'Ranged prefix "{prefix["Prefix"]}" uses {format_size(size)} of {format_size(max_size)}.', action)

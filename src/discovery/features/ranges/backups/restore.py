@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.controller.duty import Controller
-from discovery.features.ranges.logic.placement import add_range, put_range
+from discovery.features.ranges.logic.actions import add_range, put_range
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.spans import Span

@@ -6,14 +6,18 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.features.ranges.control import RangeList
+from discovery.features.ranges.leader.link import CallGroup
+from discovery.features.ranges.leader_schema import HAND_OVER, HandOverRequest
 from discovery.features.ranges.logic import status
+from discovery.features.ranges.logic.actions import remove_range
 from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.logic.moves import cancel_move
-from discovery.features.ranges.logic.placement import choose_action, remove_range
+from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
 from discovery.features.ranges.logic.survey import RangeView, Survey
 from discovery.features.ranges.schema import RangeTable, SetTable
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import TABLE
+from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import OtherGroups
 from discovery.telemetry import fields
@@ -21,6 +25,8 @@ from discovery.telemetry import fields
 from .reports import Reports
 
 REPORT_SECONDS: Final = 2.0
+_FAILED_TRANSFER_SECONDS: Final = 300.0
+"""Pause after a failed transfer of leadership, during which the range has accepted no writes."""
 _BUSY_REPORT_SECONDS: Final = 0.2
 _BUSY_SECONDS: Final = 5.0
 """Time after a change of the table in which reports are collected more often, because the next step waits for them."""
@@ -29,9 +35,11 @@ _BUSY_SECONDS: Final = 5.0
 class Controller:
     """Controller of the ranges. It does nothing while there is no ranged prefix."""
 
-    def __init__(self, server: ServerContext, link: GroupLeader) -> None:
+    def __init__(self, server: ServerContext, link: GroupLeader, call_range: CallGroup) -> None:
         self._server = server
         self._link = link
+        self._call_range = call_range
+        self._next_transfer = 0.0
         self._log = server.log.getChild("ranges")
         self.reports = Reports(server)
         server.add_leader_task(self._run)
@@ -68,6 +76,7 @@ class Controller:
                 await self.reports.collect()
                 await self._cancel_needless_move()
                 await self._take_actions()
+                await self._balance_leaders()
                 if (latest := self.reports.get_survey().table.index) != index:
                     index, changed_at = latest, time.monotonic()
                 is_busy = time.monotonic() - changed_at < _BUSY_SECONDS
@@ -79,6 +88,22 @@ class Controller:
         while action := choose_action(self.reports.get_survey()):
             if await self._server.propose(SetTable(action.table)):
                 self._log.info(action.event, extra=fields(**action.details))
+
+    async def _balance_leaders(self) -> None:
+        survey = self.reports.get_survey()
+        if time.monotonic() < self._next_transfer or not (chosen := choose_new_leader(survey)):
+            return
+        row, replica = chosen
+        details = {"range": row.id, "server": survey.get_server(replica.server).name}
+        try:
+            await self._call_range(row.id, HAND_OVER, HandOverRequest(replica_id=replica.id))
+        except DiscoveryError as error:
+            self._next_transfer = time.monotonic() + _FAILED_TRANSFER_SECONDS
+            values = fields(**details, error=error, retry_seconds=_FAILED_TRANSFER_SECONDS)
+            self._log.warning("leadership of range not transferred, will retry", extra=values)
+        else:
+            self._next_transfer = time.monotonic() + REPORT_SECONDS
+            self._log.info("leadership of range transferred for balance", extra=fields(**details))
 
     async def _cancel_needless_move(self) -> None:
         """Cancel the first move of a deleted prefix. It would never end if its range has lost the majority."""

@@ -16,6 +16,7 @@ def install(server: ServerContext, controller: Controller) -> None:
     server.add_endpoint(control.RANGE_CREATE, handlers.create, rule=OPERATOR_WRITE)
     server.add_endpoint(control.RANGE_UPDATE, handlers.update, rule=OPERATOR_WRITE)
     server.add_endpoint(control.RANGE_DELETE, handlers.delete, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_SPLIT, handlers.split, rule=OPERATOR_WRITE)
     server.add_endpoint(control.RANGE_DRAIN, handlers.drain, rule=OPERATOR_WRITE)
     server.add_endpoint(control.RANGE_RECOVER, handlers.recover, rule=OPERATOR_WRITE)
     server.add_endpoint(control.RANGE_LIST, handlers.list_all, rule=OPERATOR_READ)
@@ -39,6 +40,12 @@ class _Handlers:
 
     async def delete(self, request: control.DeleteRequest) -> Empty:
         await self._controller.change_table(lambda survey: declarations.delete_prefix(survey, request.prefix))
+        return Empty()
+
+    async def split(self, request: control.SplitRequest) -> Empty:
+        await self._controller.change_table(
+            lambda survey: declarations.set_boundary(survey, request.key, is_kept=not request.cancel)
+        )
         return Empty()
 
     async def drain(self, request: control.DrainRequest) -> control.DrainReply:

@@ -5,6 +5,7 @@ import time
 from typing import Final
 
 from discovery.features.ranges.control import RANGE_REPORT, ReplicaReport, ServerReport
+from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
@@ -29,16 +30,21 @@ class Reports:
         self._overdue: set[int] = set()
         self._silent_since: dict[tuple[int, bool], float] = {}
         """Monotonic times by replica id and by whether its server is up, so a server that returns gets time to open it."""
+        self._small_since: dict[str, float] = {}
+        """Monotonic times by the key between two neighbours that are small enough to merge."""
+        self._needless_boundaries: set[str] = set()
         self.are_known = False
         """Whether a round has ended since `forget`."""
 
     def forget(self) -> None:
         """Drop what is valid only while the rounds continue."""
         self._replicas, self._overdue, self._silent_since, self.are_known = {}, set(), {}, False
+        self._small_since, self._needless_boundaries = {}, set()
 
     def get_survey(self) -> Survey:
         """Return the present table with the latest reports."""
-        return Survey(self._server.store.feature(State).table, self._servers, self._replicas, self._overdue)
+        table = self._server.store.feature(State).table
+        return Survey(table, self._servers, self._replicas, self._overdue, self._needless_boundaries)
 
     async def collect(self) -> None:
         """Ask all servers for new reports."""
@@ -48,6 +54,7 @@ class Reports:
             self._replicas = {each.id: each for reply in replies if reply is not None for each in reply.replicas}
             self._update_servers({peer.id: reply for peer, reply in zip(peers, replies, strict=True)})
             self._update_overdue()
+            self._update_boundaries()
             self.are_known = True
 
     async def _request_report(self, peer: Server) -> ServerReport | None:
@@ -89,3 +96,10 @@ class Reports:
             for (replica_id, is_up), since in self._silent_since.items()
             if now - since >= (max(repair_after, _MIN_OPEN_SECONDS) if is_up else repair_after)
         }
+
+    def _update_boundaries(self) -> None:
+        now, survey = time.monotonic(), self.get_survey()
+        keys = (key for prefix in survey.table.prefixes for key, _, _ in list_small_neighbours(survey, prefix))
+        self._small_since = {key: self._small_since.get(key, now) for key in keys}
+        merge_after = self._server.agent_options.ranges.merge_after
+        self._needless_boundaries = {key for key, since in self._small_since.items() if now - since >= merge_after}

@@ -3,6 +3,9 @@
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
+from discovery.features.ranges.leader_schema import HAND_OVER
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import SetMaxSize
@@ -10,14 +13,16 @@ from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
 from discovery.model.methods import Method
+from discovery.server.access.call import SERVERS_ONLY
 
 from . import moves
 from .link import LeaderLink
 from .members import Members
+from .splits import SplitPoint
 
 
 def install(group: RangeGroup) -> None:
-    host, members = group.host, Members(group)
+    host, members, split_point = group.host, Members(group), SplitPoint(group)
 
     async def call(group_id: int, method: Method[Any, Any], request: Any) -> Any:
         return await (host.call_main(method, request) if group_id == MAIN else host.groups.call(group_id, method, request))
@@ -27,7 +32,9 @@ def install(group: RangeGroup) -> None:
     link.add_duty("membership", members.follow_table)
     link.add_duty("sessions", partial(_follow_sessions, group, link))
     link.add_duty("size limit", partial(_follow_max_size, group))
-    group.report = members.report
+    link.add_duty("split point", split_point.update)
+    group.add_endpoint(HAND_OVER, members.hand_over, rule=SERVERS_ONLY)
+    group.report = lambda: replace(members.report(), split_key=split_point.key)
     group.prepare = partial(_prepare, group, link)
 
 
@@ -45,10 +52,8 @@ async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:
 
 
 async def _follow_max_size(group: RangeGroup) -> None:
-    table = group.host.table
-    row = table.find_range(group.range_id)
-    prefix = table.find_prefix(row.prefix) if row else None
-    if prefix is not None and prefix.max_size != group.store.feature(State).max_size:
-        await group.propose(SetMaxSize(prefix.max_size))
+    prefix = group.host.table.find_prefix_of(group.range_id)
+    if prefix and (limit := SetMaxSize(prefix.max_size, prefix.is_full)) != group.store.feature(State).size_limit:
+        await group.propose(limit)
     else:
         await group.host.wait_for_table()

@@ -6,13 +6,13 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.features.ranges.control import MemberReport, ReplicaReport
-from discovery.features.ranges.leader_schema import READ_TABLE
+from discovery.features.ranges.leader_schema import READ_TABLE, HandOverRequest
 from discovery.features.ranges.logic.membership import MemberChange, Step, choose_member_change
 from discovery.features.ranges.process.addresses import find_raft_address, parse_raft_id, raft_id
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import Range, RangeTable
 from discovery.features.ranges.state import State
-from discovery.model.requests import QueryOptions
+from discovery.model.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
 from discovery.telemetry import fields
 
@@ -63,6 +63,10 @@ class Members:
         last_index, silent_seconds = replica.follower_state(server.id)
         is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
         return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
+
+    async def hand_over(self, request: HandOverRequest) -> Empty:
+        await self._replica.transfer_leadership(raft_id(request.replica_id))
+        return Empty()
 
     async def follow_table(self) -> None:
         """Make the next change of the configuration, or wait until one may be due. Raises `DiscoveryError`."""

@@ -6,15 +6,20 @@ from msgspec.structs import replace
 
 from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.schema import RangedPrefix, RangeTable
+from discovery.features.ranges.spans import key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 
-from .placement import put_range
+from .actions import put_prefix, put_range
 from .survey import RangeView, ServerView, Survey, count_spare_voters
 
 REPLICA_COUNTS: Final = (3, 5, 7)
 MAX_PREFIX_BYTES: Final = 512
+MAX_DEPTH: Final = 8
+MAX_BOUNDARIES: Final = 64
+MIN_SPLIT_SIZE: Final = 64 << 10
+DEFAULT_SPLIT_SIZE: Final = 64 << 20
 _MAX_SIZE: Final = (1 << 63) - 1
 
 
@@ -31,7 +36,7 @@ def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
     prefix = RangedPrefix(
         prefix=name, depth=request.depth, replicas=request.replicas, max_size=request.max_size, split_size=request.split_size
     )
-    _validate_settings(prefix)
+    prefix = _complete_settings(prefix)
     _require_servers(survey, prefix.replicas)
     return replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
 
@@ -40,14 +45,34 @@ def update_prefix(survey: Survey, request: UpdateRequest) -> RangeTable:
     old = _get_prefix(survey.table, request.prefix)
     settings = {"replicas": request.replicas, "max_size": request.max_size, "split_size": request.split_size}
     new = replace(old, **{name: value for name, value in settings.items() if value is not None})
-    _validate_settings(new)
+    new = _complete_settings(new)
     if new.replicas > old.replicas:
         _require_servers(survey, new.replicas)
-    return _put_prefix(survey.table, new)
+    return put_prefix(survey.table, new)
 
 
 def delete_prefix(survey: Survey, name: str) -> RangeTable:
-    return _put_prefix(survey.table, replace(_get_prefix(survey.table, name), deleting=True))
+    return put_prefix(survey.table, replace(_get_prefix(survey.table, name), deleting=True))
+
+
+def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
+    """Add or remove a boundary of the operator: a key at which a range starts, whatever its size."""
+    _require_no_restore(survey.table)
+    prefix = survey.table.find_prefix(key)
+    if prefix is None:
+        raise NotFound(f'"{key}" is not under a ranged prefix. "range list" shows the prefixes.')
+    if not prefix.depth:
+        raise InvalidRequest(f'"{prefix.prefix}" has depth 0, so it is one key group and cannot be split.')
+    group = key_group(prefix.prefix, prefix.depth, key)
+    if key == prefix.prefix:
+        raise InvalidRequest(f'The first range already starts at "{key}". Pass a key group under it.')
+    if key != group:
+        raise InvalidRequest(f'"{key}" is inside the key group "{group}", which cannot be divided. Pass "{group}".')
+    _validate_text(key)
+    boundaries = {*prefix.boundaries, key} if is_kept else set(prefix.boundaries) - {key}
+    if len(boundaries) > MAX_BOUNDARIES:
+        raise InvalidRequest(f'"{prefix.prefix}" was split by hand {MAX_BOUNDARIES} times. Cancel one of these splits first.')
+    return put_prefix(survey.table, replace(prefix, boundaries=tuple(sorted(boundaries))))
 
 
 def set_draining(survey: Survey, server_id: str, *, is_draining: bool) -> RangeTable:
@@ -93,10 +118,6 @@ def _get_prefix(table: RangeTable, name: str) -> RangedPrefix:
     return prefix
 
 
-def _put_prefix(table: RangeTable, prefix: RangedPrefix) -> RangeTable:
-    return replace(table, prefixes=tuple(prefix if each.prefix == prefix.prefix else each for each in table.prefixes))
-
-
 def _require_no_restore(table: RangeTable) -> None:
     if any(row.phase for row in table.ranges):
         raise InvalidRequest("A backup is being restored. Try again when that has ended.")
@@ -110,23 +131,31 @@ def _require_servers(survey: Survey, count: int) -> None:
         )
 
 
-def _validate_name(name: str) -> None:
+def _validate_text(name: str) -> None:
     if len(name.encode(errors="replace")) > MAX_PREFIX_BYTES:
         raise InvalidRequest(f"Prefix is too long: it may have {MAX_PREFIX_BYTES} bytes")
-    if name.startswith(MARKER_PREFIX):
-        raise InvalidRequest(f'Invalid prefix "{name}": the keys under "{MARKER_PREFIX}" must stay with the catalog')
     if not name.isprintable():
         raise InvalidRequest(f"Invalid prefix {name!r}: it must have only printable characters")
+
+
+def _validate_name(name: str) -> None:
+    _validate_text(name)
+    if name.startswith(MARKER_PREFIX):
+        raise InvalidRequest(f'Invalid prefix "{name}": the keys under "{MARKER_PREFIX}" must stay with the catalog')
     if not name.endswith("/") or name.startswith("/"):
         raise InvalidRequest(f'Invalid prefix "{name}": it must end with a slash and not begin with one, as in "vault/"')
 
 
-def _validate_settings(prefix: RangedPrefix) -> None:
-    if prefix.depth:
-        raise InvalidRequest(f"Invalid depth {prefix.depth}: this release does not split ranges, so the depth must be 0")
-    if prefix.split_size:
+def _complete_settings(prefix: RangedPrefix) -> RangedPrefix:
+    """Return valid settings with their defaults."""
+    if not 0 <= prefix.depth <= MAX_DEPTH:
+        raise InvalidRequest(f"Invalid depth {prefix.depth}: it must be from 0 to {MAX_DEPTH}")
+    if prefix.split_size and not prefix.depth:
         raise InvalidRequest("A split size has no effect on a prefix with depth 0, which is never split. Omit it.")
+    if prefix.split_size and not MIN_SPLIT_SIZE <= prefix.split_size <= _MAX_SIZE:
+        raise InvalidRequest(f"Invalid split size {prefix.split_size}: it must be at least {MIN_SPLIT_SIZE} bytes")
     if prefix.replicas not in REPLICA_COUNTS:
         raise InvalidRequest(f"Invalid number of replicas {prefix.replicas}: it must be 3, 5 or 7")
     if not 0 <= prefix.max_size <= _MAX_SIZE:
         raise InvalidRequest(f"Invalid maximum size {prefix.max_size}: it must be a number of bytes, or 0 for no limit")
+    return replace(prefix, split_size=prefix.split_size or DEFAULT_SPLIT_SIZE) if prefix.depth else prefix

@@ -8,29 +8,31 @@ The table says which replicas a range should have, and the range's leader change
 3. The table marks the old replica as `leaving`, and the leader removes it.
 4. The table drops the old replica, and its server deletes the directory.
 
-No step depends on what an earlier controller remembers, so a new main leader continues from the table.
+`prefixes.py` has the rules that create, split, merge and delete ranges. No step depends on what an earlier controller
+remembers, so a new main leader continues from the table.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.schema import Move, Range, RangedPrefix, RangeReplica, RangeTable
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema import Range, RangeReplica
 
+from .actions import (
+    Action,
+    choose_server,
+    count_leaders,
+    count_replicas,
+    count_zones,
+    create_replica,
+    list_candidates,
+    put_range,
+    remove_range,
+)
+from .prefixes import choose_prefix_action
 from .survey import RangeView, ServerView, Survey, can_remove
-
-MAX_REPLICAS_PER_PROCESS: Final = 64
-
-
-class Action(NamedTuple):
-    """New table, with the event and the fields for the log."""
-
-    table: RangeTable
-    event: str
-    details: dict[str, object]
 
 
 def choose_action(survey: Survey) -> Action | None:
@@ -42,75 +44,12 @@ def choose_action(survey: Survey) -> Action | None:
                 return action
     if not any(row.phase for row in survey.table.ranges):
         for prefix in survey.table.prefixes:
-            own = [view for view in views if view.row.prefix == prefix.prefix]
-            if action := (_delete_prefix if prefix.deleting else _create_prefix)(survey, prefix, own):
+            if action := choose_prefix_action(survey, prefix):
                 return action
-    return _forget_servers(survey)
+    return _balance_replicas(survey, views) or _forget_servers(survey)
 
 
-# --- Choice of servers ---
-
-
-def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[ServerView]:
-    """Return the servers that can take another replica of a range that has `replicas`."""
-    taken = {each.server for each in replicas}
-    load = _count_replicas(survey.table)
-    return [
-        server
-        for server in survey.servers.values()
-        if server.is_up
-        and server.id not in taken
-        and not survey.is_vacated(server.id)
-        and load[server.id] < server.processes * MAX_REPLICAS_PER_PROCESS
-    ]
-
-
-def _choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:
-    """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas."""
-    zones, load = _count_zones(survey, kept), _count_replicas(survey.table)
-    return min(
-        list_candidates(survey, replicas), key=lambda each: (zones[each.failure_domain], load[each.id], each.name), default=None
-    )
-
-
-def _count_zones(survey: Survey, replicas: Iterable[RangeReplica]) -> Counter[tuple[str, str]]:
-    return Counter(survey.get_server(each.server).failure_domain for each in replicas)
-
-
-def _count_replicas(table: RangeTable) -> Counter[str]:
-    return Counter(each.server for row in table.ranges for each in row.replicas if not each.leaving)
-
-
-def _create_replica(table: RangeTable, replica_id: int, server: ServerView) -> RangeReplica:
-    """Return a replica in the server's process with the fewest replicas."""
-    load = Counter(each.process for row in table.ranges for each in row.replicas if each.server == server.id)
-    return RangeReplica(id=replica_id, server=server.id, process=min(range(server.processes), key=load.__getitem__))
-
-
-def add_range(survey: Survey, prefix: RangedPrefix) -> RangeTable | None:
-    """Return the table with a new last row that has all its replicas and no span. None: there are too few servers."""
-    table = survey.table
-    replicas: list[RangeReplica] = []
-    for replica_id in range(table.next_id + 1, table.next_id + 1 + prefix.replicas):
-        server = _choose_server(survey, replicas, replicas)
-        if server is None:
-            return None
-        replicas.append(_create_replica(table, replica_id, server))
-    row = Range(id=table.next_id, prefix=prefix.prefix, replicas=tuple(replicas), founder=replicas[0].id)
-    return replace(table, next_id=replicas[-1].id + 1, ranges=(*table.ranges, row))
-
-
-# --- Changes of the table ---
-
-
-def put_range(table: RangeTable, row: Range) -> RangeTable:
-    return replace(table, ranges=tuple(row if each.id == row.id else each for each in table.ranges))
-
-
-def remove_range(table: RangeTable, range_id: int) -> RangeTable:
-    """Return the table without a range and its move."""
-    moves = tuple(move for move in table.moves if range_id not in (move.source, move.target))
-    return replace(table, ranges=tuple(each for each in table.ranges if each.id != range_id), moves=moves)
+# --- Changes of replicas ---
 
 
 def _put_replica(survey: Survey, view: RangeView, replica: RangeReplica, event: str) -> Action:
@@ -128,7 +67,7 @@ def _add_replica(survey: Survey, view: RangeView, server: ServerView, event: str
     receiving = (each.server for other in survey.list_ranges() if other.leader and other.has_data for each in other.newcomers)
     if server.id in receiving:
         return None
-    return _put_replica(survey, view, _create_replica(survey.table, survey.table.next_id, server), event)
+    return _put_replica(survey, view, create_replica(survey.table, survey.table.next_id, server), event)
 
 
 def _retire_replica(survey: Survey, view: RangeView, replica: RangeReplica, event: str) -> Action | None:
@@ -136,14 +75,6 @@ def _retire_replica(survey: Survey, view: RangeView, replica: RangeReplica, even
     if not can_remove((view.members[each.id] for each in view.staying if each.id in view.members), replica.id):
         return None
     return _put_replica(survey, view, replace(replica, leaving=True), event)
-
-
-def _start_move(table: RangeTable, source: int, target: int, prefix: str, span: Span) -> Action | None:
-    if table.find_move(source) or table.find_move(target):
-        return None
-    move = Move(id=table.next_id, source=source, target=target, prefix=prefix, span=span)
-    details: dict[str, object] = {"move": move.id, "source": source, "target": target, "start": span.start, "end": span.end}
-    return Action(replace(table, next_id=move.id + 1, moves=(*table.moves, move)), "moving keys between groups", details)
 
 
 # --- Rules for each range ---
@@ -192,7 +123,7 @@ def _can_change(view: RangeView) -> bool:
 def _retire_surplus(survey: Survey, view: RangeView) -> Action | None:
     if not _can_change(view) or len(view.staying) <= view.wanted:
         return None
-    zones, load = _count_zones(survey, view.staying), _count_replicas(survey.table)
+    zones, load = count_zones(survey, view.staying), count_replicas(survey.table)
 
     def rank(replica: RangeReplica) -> tuple[int, ...]:
         zone = survey.get_server(replica.server).failure_domain
@@ -209,7 +140,7 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
     if any(each.leaving and not view.follows(each) for each in view.row.replicas):
         # Its removal takes only a moment, and its server may then be the best choice.
         return None
-    if server := _choose_server(survey, view.row.replicas, kept):
+    if server := choose_server(survey, view.row.replicas, kept):
         return _add_replica(survey, view, server, "adding replica to range")
     # Like the main group, a range shrinks when a server leaves. Otherwise the second one to leave would take its majority.
     for replica in view.staying if kept else ():
@@ -220,8 +151,8 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
 
 def _separate_zones(survey: Survey, view: RangeView) -> Action | None:
     """Add a replica in another zone. `_retire_surplus` then removes one from the zone that has the most."""
-    server = _choose_server(survey, view.row.replicas, view.staying) if view.is_settled else None
-    zones = _count_zones(survey, view.staying)
+    server = choose_server(survey, view.row.replicas, view.staying) if view.is_settled else None
+    zones = count_zones(survey, view.staying)
     if server is None or max(zones.values()) - zones[server.failure_domain] < 2:
         return None
     return _add_replica(survey, view, server, "adding replica to range in another zone")
@@ -239,29 +170,44 @@ _RANGE_RULES: Final[tuple[Callable[[Survey, RangeView], Action | None], ...]] = 
 )
 
 
-# --- Rules for each prefix ---
+# --- Balance ---
 
 
-def _create_prefix(survey: Survey, prefix: RangedPrefix, views: Sequence[RangeView]) -> Action | None:
-    if not views:
-        table = add_range(survey, prefix)
-        return Action(table, "creating range", {"range": table.ranges[-1].id, "prefix": prefix.prefix}) if table else None
-    if any(view.has_data for view in views) or not views[0].is_settled:
-        return None
-    return _start_move(survey.table, MAIN, views[0].row.id, prefix.prefix, span_of(prefix.prefix))
+def _are_settled(views: Iterable[RangeView]) -> bool:
+    """Return whether balancing may act. It makes one change at a time, and none while more urgent ones are in progress."""
+    return all(view.is_settled and view.row.span and not view.row.phase for view in views)
 
 
-def _delete_prefix(survey: Survey, prefix: RangedPrefix, views: Sequence[RangeView]) -> Action | None:
-    table = survey.table
-    if not views:
-        remaining = tuple(each for each in table.prefixes if each.prefix != prefix.prefix)
-        return Action(replace(table, prefixes=remaining), "ranged prefix deleted", {"prefix": prefix.prefix})
-    for view in views:
-        if not view.has_data:
-            return Action(remove_range(table, view.row.id), "dropping empty range", {"range": view.row.id})
-        if view.row.span and view.leader:
-            return _start_move(table, view.row.id, MAIN, prefix.prefix, view.row.span)
-    return None
+def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | None:
+    """Add a replica if the one that `_retire_surplus` then removes is on a server with at least two more."""
+    load = count_replicas(survey.table)
+    best: tuple[int, RangeView, ServerView] | None = None
+    for view in views if _are_settled(views) else ():
+        for server in list_candidates(survey, view.row.replicas):
+            zones = count_zones(survey, view.staying) + Counter([server.failure_domain])
+            ranks = [(zones[survey.get_server(each.server).failure_domain], load[each.server]) for each in view.staying]
+            crowding, highest = max(ranks)
+            gain = highest - load[server.id]
+            if crowding >= zones[server.failure_domain] and gain >= 2 and (best is None or gain > best[0]):
+                best = gain, view, server
+    return _add_replica(survey, best[1], best[2], "adding replica to range for balance") if best else None
+
+
+def choose_new_leader(survey: Survey) -> tuple[Range, RangeReplica] | None:
+    """Return a replica that should take over from a leader whose server leads at least two more ranges."""
+    views, leaders = survey.list_ranges(), count_leaders(survey)
+    options = [
+        (leaders[old.server] - leaders[new.server], view.row, new)
+        for view in (views if _are_settled(views) and not survey.table.moves else ())
+        for old in view.staying
+        for new in view.staying
+        if view.leader and old.id == view.leader.id and not survey.is_vacated(new.server)
+    ]
+    best = max(options, key=lambda option: option[0], default=None)
+    return (best[1], best[2]) if best and best[0] >= 2 else None
+
+
+# --- Servers ---
 
 
 def _forget_servers(survey: Survey) -> Action | None:

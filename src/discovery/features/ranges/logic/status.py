@@ -1,18 +1,18 @@
 """State of the ranges as operators and autopilot see it."""
 
 from discovery.features.ranges import control
-from discovery.features.ranges.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaReport, ReplicaStatus
-from discovery.features.ranges.schema import RangedPrefix, RangeReplica, RangeTable
+from discovery.features.ranges.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaStatus
+from discovery.features.ranges.schema import RangedPrefix, RangeReplica
 from discovery.features.ranges.spans import span_of
 
-from .placement import list_candidates
+from .actions import list_candidates
 from .survey import RangeView, ServerView, Survey
 
 
 def build_list(survey: Survey) -> RangeList:
     ranges = [_build_range(survey, view) for view in survey.list_ranges()]
     return RangeList(
-        prefixes=[_build_prefix(survey.table, prefix) for prefix in survey.table.prefixes],
+        prefixes=[_build_prefix(survey, prefix) for prefix in survey.table.prefixes],
         ranges=sorted(ranges, key=lambda each: (each.start, each.id)),
         draining=sorted(survey.get_server(each).name for each in survey.table.draining),
     )
@@ -43,22 +43,23 @@ def _find_obstacle(survey: Survey, view: RangeView) -> str:
     return ""
 
 
-def _build_prefix(table: RangeTable, prefix: RangedPrefix) -> PrefixStatus:
-    is_ready = any(row.prefix == prefix.prefix and row.span and not row.phase for row in table.ranges)
+def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
+    views = [view for view in survey.list_ranges() if view.row.prefix == prefix.prefix and view.row.span and not view.row.phase]
     return PrefixStatus(
         prefix=prefix.prefix,
         depth=prefix.depth,
         replicas=prefix.replicas,
         max_size=prefix.max_size,
         split_size=prefix.split_size,
-        state=control.DELETING if prefix.deleting else control.READY if is_ready else control.CREATING,
+        size=sum(view.figures.size for view in views),
+        state=control.DELETING if prefix.deleting else control.READY if views else control.CREATING,
     )
 
 
 def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
-    row, whole = view.row, span_of(view.row.prefix)
-    span = row.span or whole
-    figures = view.leader or view.find_longest_log() or ReplicaReport(id=0)
+    row, whole, move = view.row, span_of(view.row.prefix), survey.table.find_move(view.row.id)
+    span = row.span or (move.span if move else whole)
+    figures = view.figures
     leaders = (each.server for each in row.replicas if view.leader and each.id == view.leader.id)
     return RangeStatus(
         id=row.id,

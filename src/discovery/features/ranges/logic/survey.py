@@ -26,13 +26,15 @@ class ServerView(NamedTuple):
 class Survey(NamedTuple):
     """Range table, servers by node ID, and the reports of the last round by replica id.
 
-    `overdue` has the ids of the replicas that have not reported for `repair_after`.
+    `overdue` has the ids of the replicas that have not reported for `repair_after`. `needless_boundaries` has the keys between
+    neighbours that have been small for `merge_after`.
     """
 
     table: RangeTable
     servers: Mapping[str, ServerView]
     reports: Mapping[int, ReplicaReport] = {}
     overdue: Collection[int] = ()
+    needless_boundaries: Collection[str] = ()
 
     def get_server(self, server_id: str) -> ServerView:
         return self.servers.get(server_id) or ServerView(server_id, server_id)
@@ -83,6 +85,11 @@ class RangeView:
 
     def find_longest_log(self) -> ReplicaReport | None:
         return max(self.reports, key=lambda each: (each.last_term, each.last_index), default=None)
+
+    @property
+    def figures(self) -> ReplicaReport:
+        """Report with the most recent number of keys and size. They are 0 if no replica reports."""
+        return self.leader or self.find_longest_log() or ReplicaReport(id=0)
 
     @property
     def wanted(self) -> int:

@@ -22,6 +22,7 @@ from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
 
+from ..leader_schema import HAND_OVER
 from .calls import PROBE, bind_method, encode_error, split_method
 from .group import RunningReplica
 
@@ -71,7 +72,7 @@ class Port:
         is_server: Callable[[str], bool],
     ) -> None:
         self._replicas = replicas
-        self._methods = {**known_methods, PROBE: PROBE}
+        self._methods = {**known_methods, PROBE: PROBE, HAND_OVER: HAND_OVER}
         self._tls = tls
         self._is_server = is_server
         self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)

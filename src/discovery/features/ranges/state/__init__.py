@@ -74,8 +74,8 @@ class State(FeatureState):
         return self._owner.size + self._target.size
 
     @property
-    def max_size(self) -> int:
-        return self._owner.max_size
+    def size_limit(self) -> s.SetMaxSize:
+        return s.SetMaxSize(self._owner.max_size, self._owner.is_full)
 
     def read_chunk(self, move_id: int, attempt: int, start: s.Cursor, max_keys: int = CHUNK_KEYS) -> s.Chunk | None:
         """Return the source's chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
@@ -173,7 +173,7 @@ class State(FeatureState):
             yield from self._core.sessions.destroy(command.session_id)
 
     def _set_max_size(self, command: s.SetMaxSize) -> None:
-        self._owner.max_size = command.max_size
+        self._owner.max_size, self._owner.is_full = command.max_size, command.is_full
 
     # --- Restores -----------------------------------------------------------------------------------------------------
 
@@ -208,6 +208,7 @@ class State(FeatureState):
             ownership=owner.ownership,
             size=owner.size,
             max_size=owner.max_size,
+            is_full=owner.is_full,
             status=owner.status,
             move=owner.move,
             delays=owner.delays,
@@ -224,7 +225,7 @@ class State(FeatureState):
         owner = self._owner
         if section == "range_group":
             (row,) = rows
-            owner.ownership, owner.size, owner.max_size = row.ownership, row.size, row.max_size
+            owner.ownership, owner.size, owner.max_size, owner.is_full = row.ownership, row.size, row.max_size, row.is_full
             owner.status, owner.move, owner.delays = row.status, row.move, row.delays
             owner.install()
         elif section == "range_changed_keys":

@@ -33,6 +33,7 @@ class Owner:
         self.size = 0
         """Sum of `entry_size` in a range. The main group does not count."""
         self.max_size = 0
+        self.is_full = False
         self.status = MoveStatus()
         self.move: Move | None = None
         self.changed_keys: list[str] = []
@@ -88,10 +89,10 @@ class Owner:
         is_tree = verb in TREE_VERBS
         self.check_read(key, is_tree=is_tree)
         self.check_not_frozen(key, is_tree=is_tree)
-        is_full = 0 < self.max_size <= self.size
+        is_full = self.is_full or 0 < self.max_size <= self.size
         if is_full and verb in _GROWING_VERBS and len(key) + len(value or b"") > entry_size(self._kv.rows.get(key)):
             raise RequestFailed(
-                f'no space for new data: the range of "{key}" has {self.size} bytes, the limit is {self.max_size}; '
+                f'no space for new data: the ranged prefix of "{key}" has reached its limit of {self.max_size} bytes; '
                 'delete keys, or raise the limit with "range update -max-size"'
             )
 

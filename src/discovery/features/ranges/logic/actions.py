@@ -1,0 +1,98 @@
+"""Parts of the controller's actions: the choice of servers, and changes of the range table."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica, RangeTable
+
+from .survey import ServerView, Survey
+
+MAX_REPLICAS_PER_PROCESS: Final = 64
+
+
+class Action(NamedTuple):
+    """New table, with the event and the fields for the log."""
+
+    table: RangeTable
+    event: str
+    details: dict[str, object]
+
+
+# --- Choice of servers ---
+
+
+def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[ServerView]:
+    """Return the servers that can take another replica of a range that has `replicas`."""
+    taken = {each.server for each in replicas}
+    load = count_replicas(survey.table)
+    return [
+        server
+        for server in survey.servers.values()
+        if server.is_up
+        and server.id not in taken
+        and not survey.is_vacated(server.id)
+        and load[server.id] < server.processes * MAX_REPLICAS_PER_PROCESS
+    ]
+
+
+def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:
+    """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas."""
+    zones, load = count_zones(survey, kept), count_replicas(survey.table)
+    return min(
+        list_candidates(survey, replicas), key=lambda each: (zones[each.failure_domain], load[each.id], each.name), default=None
+    )
+
+
+def count_zones(survey: Survey, replicas: Iterable[RangeReplica]) -> Counter[tuple[str, str]]:
+    return Counter(survey.get_server(each.server).failure_domain for each in replicas)
+
+
+def count_replicas(table: RangeTable) -> Counter[str]:
+    return Counter(each.server for row in table.ranges for each in row.replicas if not each.leaving)
+
+
+def count_leaders(survey: Survey) -> Counter[str]:
+    """Return how many ranges each server leads. A range without a leader counts for its founder."""
+    leaders = {view.leader.id if view.leader else view.row.founder for view in survey.list_ranges()}
+    return Counter(each.server for row in survey.table.ranges for each in row.replicas if each.id in leaders)
+
+
+def create_replica(table: RangeTable, replica_id: int, server: ServerView) -> RangeReplica:
+    """Return a replica in the server's process with the fewest replicas."""
+    load = Counter(each.process for row in table.ranges for each in row.replicas if each.server == server.id)
+    return RangeReplica(id=replica_id, server=server.id, process=min(range(server.processes), key=load.__getitem__))
+
+
+def add_range(survey: Survey, prefix: RangedPrefix) -> RangeTable | None:
+    """Return the table with a new last row that has all its replicas and no span. None: there are too few servers."""
+    table = survey.table
+    replicas: list[RangeReplica] = []
+    for replica_id in range(table.next_id + 1, table.next_id + 1 + prefix.replicas):
+        server = choose_server(survey, replicas, replicas)
+        if server is None:
+            return None
+        replicas.append(create_replica(table, replica_id, server))
+    leaders = count_leaders(survey)
+    founder = min(replicas, key=lambda each: leaders[each.server])
+    row = Range(id=table.next_id, prefix=prefix.prefix, replicas=tuple(replicas), founder=founder.id)
+    return replace(table, next_id=replicas[-1].id + 1, ranges=(*table.ranges, row))
+
+
+# --- Changes of the table ---
+
+
+def put_range(table: RangeTable, row: Range) -> RangeTable:
+    return replace(table, ranges=tuple(row if each.id == row.id else each for each in table.ranges))
+
+
+def put_prefix(table: RangeTable, prefix: RangedPrefix) -> RangeTable:
+    return replace(table, prefixes=tuple(prefix if each.prefix == prefix.prefix else each for each in table.prefixes))
+
+
+def remove_range(table: RangeTable, range_id: int) -> RangeTable:
+    """Return the table without a range and its move."""
+    moves = tuple(move for move in table.moves if range_id not in (move.source, move.target))
+    return replace(table, ranges=tuple(each for each in table.ranges if each.id != range_id), moves=moves)

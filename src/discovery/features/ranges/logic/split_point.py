@@ -1,0 +1,26 @@
+"""Choice of the key at which a range that is too large is split."""
+
+from collections.abc import Iterable
+
+from discovery.features.ranges.schema import RangedPrefix
+from discovery.features.ranges.spans import key_group
+from discovery.features.ranges.state.owner import entry_size
+from discovery.model.records import DirEntry
+from discovery.state.tables import Steps
+
+
+def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: RangedPrefix) -> Steps[str]:
+    """Return the start of the key group that is nearest to the middle of `size` bytes of rows. Empty: they are one group."""
+    below, previous, best, best_distance = 0, "", "", size
+    for chunk in chunks:
+        for entry in chunk:
+            group = key_group(prefix.prefix, prefix.depth, entry.key)
+            if previous and group != previous:
+                distance = abs(2 * below - size)
+                if distance >= best_distance:
+                    return best
+                best, best_distance = group, distance
+            previous = group
+            below += entry_size(entry)
+        yield
+    return best
