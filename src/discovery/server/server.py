@@ -36,7 +36,7 @@ from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
-from .access.guard import Guard
+from .access.guard import Guard, refuse_caller
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
@@ -592,6 +592,8 @@ class Server:
         try:
             if self._port_limits.is_enabled:
                 await self._port_limits.admit(method, is_leader=self.replica.is_leader)
+            if method.servers_only and not self._is_called_by_server():
+                await self._refuse_if_forwarded(method)
             watched = await self.dispatcher.call_watched(method, request)
             if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
                 backlog.set_shared(watched.reply, watched.shared)
@@ -599,6 +601,13 @@ class Server:
         except DiscoveryError:
             self._metrics.rpc_request_error.inc()
             raise
+
+    async def _refuse_if_forwarded(self, method: Method[Any, Any]) -> None:
+        """Refuse a method for servers that the leader executes. It would take a forwarding server for the caller."""
+        await self._features.load_method(method)
+        endpoint = self.dispatcher.endpoints.get(method)
+        if endpoint is not None and not endpoint.any_server:
+            refuse_caller(method)
 
     async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
         """Execute the requests of a batch, and return the reply or the exception of each."""

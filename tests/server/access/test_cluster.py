@@ -3,21 +3,25 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.permissions import KEY, Access
+from discovery.features.ranges.leader_schema import MOVE_STEP
+from discovery.features.ranges.routing_schema import PART_ENTRIES, RAISE_INDEX
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
+from discovery.model.methods import Method
 from discovery.model.records import DirEntry
 from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from tests.archives import MemorySink
-from tests.server.rig import unused_host, wait_until
+from tests.server.rig import start_cluster, unused_host, wait_until
 
 from .tokens import ROOT, start_protected_cluster
 
@@ -85,6 +89,19 @@ async def test_methods_between_servers_are_refused_to_other_hosts(tmp_path: Path
                 await pool.call(server.address, methods.STATUS_BOOTSTRAP, r.BootstrapRequest(token=ROOT, datacenter="dc1"))
             with pytest.raises(RpcError, match="servers of this datacenter only"):
                 await pool.call(server.address, methods.STATUS_LEAVE, r.RaftRemovePeerRequest(datacenter="dc1", id=server.id))
+        finally:
+            await pool.close()
+
+
+async def test_no_server_forwards_a_method_for_servers_from_another_host(tmp_path: Path) -> None:
+    internal: list[Method[Any, Any]] = [MOVE_STEP, PART_ENTRIES, RAISE_INDEX]
+    async with start_cluster(tmp_path, 2) as cluster:
+        pool = RpcPool(Dialer(None, bind_address=unused_host()))
+        try:
+            for node in cluster.nodes:
+                for method in internal:
+                    with pytest.raises(RpcError, match="servers of this datacenter only"):
+                        await pool.call(node.address, method, method.request_type(datacenter="dc1"))
         finally:
             await pool.close()
 
