@@ -10,16 +10,27 @@ import pytest
 from discovery.cli.bulk_keys import KeyChange, write_changes
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
+from discovery.cli.errors import CommandError
+from discovery.features.migration.from_consul.takeover import refuse_ranges
+from discovery.model.snapshot_rows import ScopeRow
+from discovery.state.snapshot import Snapshot
+from discovery.wire.archive import VERSION, ArchiveMeta
+from tests.archives import pack
 from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.schema import SCHEMA
 
 from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, list_replica_directories, run_command, run_ranges
+
+
+def connect(agent: Agent) -> Client:
+    return Client(Endpoint(agent.address, HTTP_PORT, authority=agent.address))
 
 
 def fill(agent: Agent) -> str:
     """Write keys inside and outside the ranges, of which one needs several chunks. Return the session of a lock."""
     changes = [KeyChange(f"a/{number}", number, bytes(2000)) for number in range(300)]
     changes += [KeyChange(key, 0, b"saved") for key in ("b/key", "b0", "main")]
-    list(write_changes(Client(Endpoint(agent.address, HTTP_PORT, authority=agent.address)), changes))
+    list(write_changes(connect(agent), changes))
     agent.http("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.1"})
     session: str = agent.http("PUT", "/v1/session/create", {"Node": "external", "NodeChecks": [], "Behavior": "delete"})["ID"]
     assert agent.http("PUT", f"/v1/kv/b/lock?acquire={session}") is True
@@ -33,6 +44,15 @@ def read_all(agent: Agent) -> Any:
 def write_and_read_index(agent: Agent, key: str) -> int:
     assert agent.put(key, b"later")
     return int(agent.http("GET", f"/v1/kv/{key}")[0]["ModifyIndex"])
+
+
+def check_that_migration_is_refused(agent: Agent) -> None:
+    with pytest.raises(CommandError, match="the new servers have ranges"):
+        refuse_ranges(connect(agent))
+    difference = Snapshot(SCHEMA, 1, {"scope": lambda: [ScopeRow(["a/key"], [])]})
+    meta = ArchiveMeta(VERSION, "1-1-1", 1, 1, None, {}, 1, 0)
+    _, _, text = agent.status_of("PUT", "/v1/snapshot", pack(meta, b"".join(difference.chunks())))
+    assert b"cannot migrate from Consul into a cluster with ranges" in text
 
 
 def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Path) -> None:
@@ -76,6 +96,8 @@ def test_restore_replaces_ranges_and_raises_their_indexes(tmp_path: Path) -> Non
         first = cluster.create("a/")
         assert server.put("a/key", b"ranged")
         ranged, ranged_keys = server.http("GET", "/v1/snapshot"), read_all(server)
+
+        check_that_migration_is_refused(server)
 
         for archive, keys, prefixes in ((ranged, ranged_keys, ["a/"]), (plain, plain_keys, [])):
             # The range's state index gets ahead of that of the main group.

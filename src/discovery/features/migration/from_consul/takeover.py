@@ -50,9 +50,7 @@ class Takeover:
             secret = acl.tokens.master or client.with_token("").put("/v1/acl/bootstrap").json()["SecretID"]
             client = client.with_token(secret)
             self._server.wait_until(lambda: client.get("/v1/acl/policies", {"stale": True}), "the management token")
-        ranges = client.get("/v1/operator/range/list", accept=(200, 404))
-        if ranges.status == 200 and ranges.json()["Prefixes"]:
-            raise CommandError('the new servers have ranges, which the migration would replace: remove them with "range delete"')
+        refuse_ranges(client)
         self._restore(client, self._conversion, self._conversion.encode())
         self._server.wait_until(lambda: self._server.client.get("/v1/agent/self"), "Consul's tokens")
 
@@ -144,6 +142,13 @@ class Takeover:
 
     def _stop(self, servers: Sequence[RaftServer], consequence: str) -> None:
         self._control.stop(list(map(_describe, servers)), consequence)
+
+
+def refuse_ranges(client: Client) -> None:
+    """Raise `CommandError` if the new servers have ranges. Servers that cannot tell refuse the later copies themselves."""
+    response = client.get("/v1/operator/range/list", accept=(200, 403, 404, 500))
+    if response.status == 200 and response.json()["Prefixes"]:
+        raise CommandError('the new servers have ranges, which the migration would replace: remove them with "range delete"')
 
 
 def _describe(server: RaftServer) -> OldServer:
