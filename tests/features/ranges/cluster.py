@@ -14,6 +14,8 @@ from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
 ZONES = "abc"
 SETTLE_SECONDS = 90.0
 """Time limit for a change of ranges, which starts several processes one after the other."""
+STABLE_LEADERS = ("-hcl=performance { raft_multiplier = 4 }",)
+"""Flags for tests whose requests an election would fail, so that a busy machine causes none."""
 
 
 class RangeCluster(Cluster):

@@ -19,7 +19,15 @@ from tests.archives import pack
 from tests.cluster.agents import HTTP_PORT, Agent, until
 from tests.schema import SCHEMA
 
-from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, list_replica_directories, run_command, run_ranges
+from .cluster import (
+    SETTLE_SECONDS,
+    STABLE_LEADERS,
+    RangeCluster,
+    list_range_processes,
+    list_replica_directories,
+    run_command,
+    run_ranges,
+)
 
 
 def connect(agent: Agent) -> Client:
@@ -35,6 +43,10 @@ def fill(agent: Agent) -> str:
     session: str = agent.http("PUT", "/v1/session/create", {"Node": "external", "NodeChecks": [], "Behavior": "delete"})["ID"]
     assert agent.http("PUT", f"/v1/kv/b/lock?acquire={session}") is True
     return session
+
+
+def save(agent: Agent) -> bytes:
+    return agent.exchange("GET", "/v1/snapshot", timeout=SETTLE_SECONDS)[2]
 
 
 def read_all(agent: Agent) -> Any:
@@ -59,7 +71,7 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
     archive, scheduled = tmp_path / "saved.snap", tmp_path / "scheduled"
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
-    old = RangeCluster(tmp_path / "old", clients=1)
+    old = RangeCluster(tmp_path / "old", clients=1, flags=STABLE_LEADERS)
     old.servers[0].flags += (f'-hcl=backup {{ directory = "{scheduled}" interval = "2s" retain = 0 }}',)
     with run_ranges(old, "a/"):
         old.create("b/", MaxSize=1 << 20)
@@ -76,7 +88,7 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
             details = run_command(client, "snapshot", "inspect", "-kvdetails", "-kvdepth=1", str(path))
             assert {("a", "300"), ("b", "2"), ("main", "1")} <= {tuple(line.split()[:2]) for line in details.splitlines()}
 
-    with run_ranges(RangeCluster(tmp_path / "new")) as new:
+    with run_ranges(RangeCluster(tmp_path / "new", flags=STABLE_LEADERS)) as new:
         server = new.followers()[0]
         until(new.list_ranges, "the servers to offer ranges")
         run_command(server, "snapshot", "restore", str(archive))
@@ -89,13 +101,13 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
 
 
 def test_restore_replaces_ranges_and_raises_their_indexes(tmp_path: Path) -> None:
-    with run_ranges(RangeCluster(tmp_path)) as cluster:
+    with run_ranges(RangeCluster(tmp_path, flags=STABLE_LEADERS)) as cluster:
         server = cluster.followers()[0]
         assert server.put("a/key", b"plain")
-        plain, plain_keys = server.http("GET", "/v1/snapshot"), read_all(server)
+        plain, plain_keys = save(server), read_all(server)
         first = cluster.create("a/")
         assert server.put("a/key", b"ranged")
-        ranged, ranged_keys = server.http("GET", "/v1/snapshot"), read_all(server)
+        ranged, ranged_keys = save(server), read_all(server)
 
         check_that_migration_is_refused(server)
 
@@ -113,11 +125,11 @@ def test_restore_replaces_ranges_and_raises_their_indexes(tmp_path: Path) -> Non
 
 
 def test_next_leader_finishes_the_restore_of_a_lost_range(tmp_path: Path) -> None:
-    with run_ranges(RangeCluster(tmp_path), "a/") as cluster, ThreadPoolExecutor(1) as thread:
+    with run_ranges(RangeCluster(tmp_path, flags=STABLE_LEADERS), "a/") as cluster, ThreadPoolExecutor(1) as thread:
         survivor = cluster.followers()[0]
         assert survivor.put("a/key", b"saved")
         assert survivor.put("main", b"saved")
-        archive, keys = survivor.http("GET", "/v1/snapshot"), read_all(survivor)
+        archive, keys = save(survivor), read_all(survivor)
         assert survivor.put("main", b"later")
         earlier = write_and_read_index(survivor, "a/key")
         for server in cluster.servers:
