@@ -43,7 +43,8 @@ class SimulatedCluster:
         self._invariants, self._histories = Invariants(self._network), Histories()
         self._controller = Controller(self._network)
         shared = self._network, self._invariants, self._histories
-        self._writers = [DataClient(*shared), DataClient(*shared), DataClient(*shared), LockClient(*shared), LockClient(*shared)]
+        self._writers: list[DataClient | LockClient] = [DataClient(*shared) for _ in range(3)]
+        self._writers += [LockClient(*shared) for _ in range(2)]
         self._copiers = [Copier(*shared, rng.choice(WIDE_TREES)), Copier(*shared, rng.choice(rng.choice((KEY_GROUPS, ALL_KEYS))))]
         self._table = s.RangeTable()
         self._table_copies: dict[int, TableCopy] = {}
@@ -79,7 +80,8 @@ class SimulatedCluster:
         environment.has_faults = False
         for _ in range(_RECOVERY_SECONDS):
             environment.run(1)
-            unfinished = [each for part in (self._invariants, *self._copiers) for each in part.list_unfinished()]
+            unfinished = self._invariants.list_unfinished()
+            unfinished += [each for copier in self._copiers for each in copier.list_unfinished()]
             if not unfinished and all(task.is_done for task in writers):
                 break
         else:
