@@ -49,6 +49,12 @@ def save(agent: Agent) -> bytes:
     return agent.exchange("GET", "/v1/snapshot", timeout=SETTLE_SECONDS)[2]
 
 
+def read_layout(cluster: RangeCluster) -> Any:
+    """Return the settings of the prefixes, without their reported sizes, and the spans of the ranges."""
+    listed = cluster.list_ranges()
+    return [each | {"Size": 0} for each in listed["Prefixes"]], [(each["Start"], each["End"]) for each in listed["Ranges"]]
+
+
 def read_all(agent: Agent) -> Any:
     return agent.http("GET", "/v1/kv/?recurse&consistent")
 
@@ -79,7 +85,7 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
         session = fill(client)
         last_index = write_and_read_index(client, "a/deleted")
         client.http("DELETE", "/v1/kv/a/deleted")
-        keys, prefixes = read_all(client), old.list_ranges()["Prefixes"]
+        keys, prefixes = read_all(client), read_layout(old)
         run_command(client, "snapshot", "save", str(archive))
         # The first new file may have been begun before the last write.
         earlier = len(list(scheduled.glob("*.snap")))
@@ -94,7 +100,7 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
         run_command(server, "snapshot", "restore", str(archive))
 
         assert read_all(server) == keys
-        assert new.list_ranges()["Prefixes"] == prefixes
+        assert read_layout(new) == prefixes
         assert write_and_read_index(server, "a/new") > last_index + 1
         server.http("PUT", f"/v1/session/destroy/{session}")
         until(lambda: server.status_of("GET", "/v1/kv/b/lock")[0] == 404, "the release of the restored lock")
