@@ -139,9 +139,9 @@ def test_next_leader_finishes_the_restore_of_a_lost_range(tmp_path: Path) -> Non
         assert survivor.put("main", b"later")
         earlier = write_and_read_index(survivor, "a/key")
         for server in cluster.servers:
-            (process,) = list_range_processes(server)
+            (process,), (directory,) = list_range_processes(server), list_replica_directories(server)
             process.suspend()
-            shutil.rmtree(*list_replica_directories(server))
+            shutil.rmtree(directory)
             process.kill()
 
         with pytest.raises(AssertionError, match=r'cannot save range \d+ \("a/"\)'):
