@@ -1,0 +1,62 @@
+"""Consul's recorded responses for keys, transactions and sessions, with all keys in a range.
+
+One difference is intended: a range releases a lock shortly after its session has ended, and not in the same command.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.cluster.agents import until
+from tests.conformance.client import Http, Server
+from tests.conformance.scenario_files import Scenario, load_scenarios
+from tests.conformance.suite import check, judge
+
+from .cluster import STABLE_LEADERS, RangeCluster, run_ranges
+
+RUN = "qranged1"
+TOPICS = ("kv_basic", "kv_errors", "kv_locks", "txn", "blocking", "session")
+"""In the order of the tests. All use the same names of keys, and the last topic leaves a lock-delay."""
+
+
+def is_selected(scenario: Scenario) -> bool:
+    definition = scenario.definition
+    has_keys = "/v1/kv/" in str(definition) or "/v1/txn" in str(definition)
+    return scenario.file.stem in TOPICS and has_keys and not (definition.get("slow") or definition.get("timed"))
+
+
+SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scenario: TOPICS.index(scenario.file.stem))
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), flags=(STABLE_LEADERS,)), f"{RUN}/") as cluster:
+        # Other agents add a prefix to the texts of errors.
+        server = Server(cluster.leader().address, None)
+        # This list raises the index of the range above `server.start_index`.
+        server.get("/v1/kv/?keys")
+        yield server
+
+
+def wait_for_releases_before_reads(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def are_released() -> bool:
+        holders = {
+            entry.get("Session") for entry in Http.send(server.http, "GET", f"/v1/kv/{RUN}/?recurse", None, {})["body"] or ()
+        }
+        return holders <= {None, *(session["ID"] for session in server.get("/v1/session/list"))}
+
+    def send(method: str, path: str, *arguments: Any) -> Any:
+        if method == "GET" and path.startswith("/v1/kv/"):
+            until(are_released, "the range to release the locks of ended sessions")
+        return Http.send(server.http, method, path, *arguments)
+
+    monkeypatch.setattr(server.http, "send", send)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
+def test_responses_are_those_without_a_range(server: Server, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    if "acquire=" in str(scenario.definition):
+        wait_for_releases_before_reads(server, monkeypatch)
+    failure = judge(scenario, check(server, scenario, RUN))
+    assert not failure, failure
