@@ -50,7 +50,7 @@ class Side:
         self.lines: list[str] = []
         self.write: Callable[[str], None] = self.lines.append
         self.exceeded = Counter()
-        self.keys = mock.Mock(wraps=node.server.direct_keys)
+        self.keys = mock.Mock(wraps=node.server.direct_keys, key_router=None)
         self.identities = FakeIdentities(one=WRITE, two=WRITE)
         self.limits = RequestLimits(options.limits.request_limits, self.exceeded, logging.getLogger("test"))
         self.clients: list[Client] = []

@@ -269,8 +269,9 @@ class ClientMode:
             self._metrics.client_rpc_exceeded.inc()
         return is_allowed
 
-    def find_group(self, key: str) -> int:
-        return 0 if self.key_router is None else self.key_router.find_group(key)
+    def _find_router(self, key: str) -> KeyRouter | None:
+        """Return the router if another Raft group stores a key."""
+        return self.key_router if self.key_router is not None and self.key_router.find_group(key) else None
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
         """Return nothing: a client has no data."""
@@ -286,8 +287,8 @@ class ClientMode:
 
     async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
         admitted, refusals = self._admit(requests)
-        if admitted and self.key_router is not None and self.find_group(admitted[0].key):
-            return self._count_failures(await self.key_router.call_many(methods.KVS_GET, admitted)) + refusals
+        if admitted and (router := self._find_router(admitted[0].key)):
+            return self._count_failures(await router.call_many(methods.KVS_GET, admitted)) + refusals
         outcomes, unfinished = await self._forwarder.try_many(methods.KVS_GET, admitted) if admitted else ([], {})
         for position, rest in unfinished.items():
             outcomes[position] = self._finish_read(rest)
@@ -304,7 +305,7 @@ class ClientMode:
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         admitted, refusals = self._admit(requests)
-        router = self.key_router if admitted and self.find_group(admitted[0].dir_ent.key) else None
+        router = self._find_router(admitted[0].dir_ent.key) if admitted else None
         outcomes = await (router or self._forwarder).call_many(methods.KVS_APPLY, admitted) if admitted else []
         self._shared_queries.on_write()
         return self._count_failures(outcomes) + refusals

@@ -113,8 +113,9 @@ class KeyRouter(Protocol):
 class DirectKeys(Protocol):
     """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
 
-    def find_group(self, key: str) -> int:
-        """Return `KeyRouter.find_group`, or 0. Requests that are passed together wait for each other, so pass one group."""
+    @property
+    def key_router(self) -> KeyRouter | None:
+        """Router for the keys of other Raft groups. Requests that are passed together wait for each other, so pass one group."""
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         """Return the entry of each key, or None if there is none that the token may read. An empty result: use `Delegate`.

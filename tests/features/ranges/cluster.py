@@ -12,8 +12,6 @@ import psutil
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
 
 ZONES = "abc"
-STABLE_LEADERS = "-hcl=performance { raft_multiplier = 5 }"
-"""Flag for tests in which no request may fail: an election on a busy machine would leave the outcome of writes unknown."""
 SETTLE_SECONDS = 90.0
 """Time limit for a change of ranges, which starts several processes one after the other."""
 STABLE_LEADERS = ("-hcl=performance { raft_multiplier = 4 }",)

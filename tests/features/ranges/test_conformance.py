@@ -31,7 +31,7 @@ SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scena
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), flags=(STABLE_LEADERS,)), f"{RUN}/") as cluster:
+    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), flags=STABLE_LEADERS), f"{RUN}/") as cluster:
         # Other agents add a prefix to the texts of errors.
         server = Server(cluster.leader().address, None)
         # This list raises the index of the range above `server.start_index`.

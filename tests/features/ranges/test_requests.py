@@ -4,13 +4,13 @@ import base64
 import contextlib
 import itertools
 import json
-import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.error import HTTPError
 
+import psutil
 import pytest
 
 from tests.cluster.agents import Agent, until
@@ -19,14 +19,11 @@ from .cluster import STABLE_LEADERS, RangeCluster, list_range_processes, run_ran
 
 TOKEN = "5d9c1f0e-7a52-4b1c-9d0e-3c6f2a8b7e41"
 ACL = f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ initial_management = "{TOKEN}", default = "{TOKEN}" }} }}'
-METRICS = '-hcl=telemetry { prometheus_retention_time = "1h" }'
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RangeCluster]:
-    with run_ranges(
-        RangeCluster(tmp_path_factory.mktemp("ranges"), clients=1, flags=(ACL, METRICS, STABLE_LEADERS)), "r/v/"
-    ) as cluster:
+    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), clients=1, flags=(ACL, *STABLE_LEADERS)), "r/v/") as cluster:
         yield cluster
 
 
@@ -38,9 +35,9 @@ def read_index(agent: Agent, path: str) -> int:
     return int(agent.status_of("GET", path)[1]["X-Consul-Index"])
 
 
-def read_metric(agent: Agent, name: str) -> float:
-    text = agent.http("GET", "/v1/agent/metrics?format=prometheus").decode()
-    return sum(map(float, re.findall(rf"^\w*{name}(?:_total)?(?:{{.*}})? (\S+)$", text, re.MULTILINE)))
+def create_session(agent: Agent) -> str:
+    """Return the ID of a new session, when the node of the agent is in the catalog."""
+    return str(until(lambda: agent.http("PUT", "/v1/session/create", {"LockDelay": "0s"}), "a session")["ID"])
 
 
 def test_keys_locks_and_transactions_work_at_every_agent(cluster: RangeCluster) -> None:
@@ -51,10 +48,7 @@ def test_keys_locks_and_transactions_work_at_every_agent(cluster: RangeCluster) 
         agent.wait_for_value(key, b"1")
         assert agent.http("PUT", f"/v1/kv/{key}?cas=0", b"2") is False
 
-        first, second = (
-            until(lambda agent=agent: agent.http("PUT", "/v1/session/create", {"LockDelay": "0s"}), "a session")["ID"]
-            for _ in range(2)
-        )
+        first, second = create_session(agent), create_session(agent)
         assert agent.http("PUT", f"/v1/kv/{key}?acquire={first}", b"") is True
         assert agent.http("PUT", f"/v1/kv/{key}?acquire={second}", b"") is False
         agent.http("PUT", "/v1/txn", [operation("check-session", key, Session=first), operation("set", f"{key}2")])
@@ -106,15 +100,14 @@ def test_blocking_list_sees_a_change_in_any_group(cluster: RangeCluster, key: st
 def test_client_agent_sends_straight_to_the_range(cluster: RangeCluster) -> None:
     client = cluster.clients[0]
 
-    def bypasses_servers() -> bool:
-        before = sum(read_metric(server, "rpc_request") for server in cluster.servers)
-        assert before > 0
-        for _ in range(15):
-            assert client.put("r/v/direct", b"1")
-            assert client.get("r/v/direct") == b"1"
-        return sum(read_metric(server, "rpc_request") for server in cluster.servers) - before < 15
+    def is_connected_to_range_process() -> bool:
+        assert client.put("r/v/direct", b"1")
+        assert client.process is not None
+        own_ends = {each.laddr for each in psutil.Process(client.process.pid).net_connections("tcp")}
+        processes = list_range_processes(cluster.find_range_leader("r/v/"))
+        return any(each.raddr in own_ends for process in processes for each in process.net_connections("tcp"))
 
-    until(bypasses_servers, "the client agent to use the range table")
+    until(is_connected_to_range_process, "the client agent to use the range table")
 
 
 def test_no_request_fails_while_a_prefix_moves_into_a_range_and_back(cluster: RangeCluster) -> None:

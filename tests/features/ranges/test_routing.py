@@ -178,12 +178,10 @@ async def test_write_to_a_frozen_key_is_refused_before_the_log(tmp_path: Path) -
         await server.context.propose(s.Begin(move, 1))
         await server.context.propose(s.Freeze(move.id, 1))
         with patch.object(server.replica, "propose", wraps=server.replica.propose) as propose:
-            for method, request in (
-                (methods.KVS_APPLY, write("set", "v/a")),
-                (methods.TXN_APPLY, r.TxnRequest(ops=[kv_op("set", "v/a")])),
-            ):
-                with pytest.raises(Moved):
-                    await server.dispatcher.execute_in_group(method, request)
+            with pytest.raises(Moved):
+                await server.dispatcher.execute_in_group(methods.KVS_APPLY, write("set", "v/a"))
+            with pytest.raises(Moved):
+                await server.dispatcher.execute_in_group(methods.TXN_APPLY, r.TxnRequest(ops=[kv_op("set", "v/a")]))
         assert not [call for call in propose.call_args_list if isinstance(call.args[0], c.KV | c.Txn)]
         assert isinstance(server.direct_keys._check(write("set", "v/a")), Moved)
 

@@ -38,8 +38,9 @@ class _Cluster(KeyDelegate):
     async def confirm_consistency(self) -> bool:
         return True
 
-    def find_group(self, key: str) -> int:
-        return len(key) % 2
+    @property
+    def key_router(self) -> None:
+        return None
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> list[DirEntry | None]:
         value = ascii((token, needs_lease)).encode()

@@ -47,7 +47,7 @@ class Paths:
 
     def __init__(self, node: Node) -> None:
         self.node = node
-        self.keys = mock.Mock(wraps=node.server.direct_keys)
+        self.keys = mock.Mock(wraps=node.server.direct_keys, key_router=None)
         self.short, self.normal = (
             HttpServer(load_schema(), node.server, FakeServices(), FakeAgent(), FakeMetrics(), HttpOptions(), direct_keys=keys)
             for keys in (self.keys, None)

@@ -10,7 +10,8 @@ agent forwards them in one call.
 
 import asyncio
 import re
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import zip_longest
 from time import perf_counter
 from typing import Final, Protocol
@@ -39,6 +40,7 @@ from discovery.http.response.reply import (
 from discovery.http.routes import Route
 from discovery.model.delegate import DirectKeys, ForwardedKeys, KeyOutcome, LeaderContact
 from discovery.model.errors import DiscoveryError
+from discovery.model.methods import KVS_GET
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
 from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit, get_scheduler
@@ -81,6 +83,7 @@ class KeyClient(Protocol):
 
 
 _Read = tuple[KeyClient, str, bytes]
+_Forward = Callable[[Sequence[KeyRequest]], Awaitable[Sequence[KeyOutcome | Awaitable[KeyOutcome]]]]
 
 
 class _Template(msgspec.Struct):
@@ -162,15 +165,30 @@ class KeyRequests:
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         if self._forwarded is not None:
-            groups: dict[int, list[_Read]] = {}
-            for read in reads:
-                groups.setdefault(self._keys.find_group(read[1]), []).append(read)
+            for group in self._divide(reads).values():
+                self._tasks.spawn(self._forward_reads(self._forwarded.forward_reads, template, group, started))
+            return
+        if (router := self._keys.key_router) is not None:
+            groups = self._divide(reads)
+            reads = groups.pop(0, [])
             for group in groups.values():
-                self._tasks.spawn(self._forward_reads(self._forwarded, template, group, started))
-        elif template.consistent:
+                self._tasks.spawn(self._forward_reads(partial(router.call_many, KVS_GET), template, group, started))
+            if not reads:
+                return
+        if template.consistent:
             self._tasks.spawn(self._confirm_and_send(template, reads, started))
         else:
             self._send_reads(template, reads, started, is_allowed=True)
+
+    def _divide(self, reads: list[_Read]) -> dict[int, list[_Read]]:
+        """Return the reads by the Raft group of their keys."""
+        router = self._keys.key_router
+        if router is None:
+            return {0: reads}
+        groups: dict[int, list[_Read]] = {}
+        for read in reads:
+            groups.setdefault(router.find_group(read[1]), []).append(read)
+        return groups
 
     async def _confirm_and_send(self, template: _Template, reads: list[_Read], started: float) -> None:
         self._send_reads(template, reads, started, is_allowed=await self._api.delegate.confirm_consistency())
@@ -209,14 +227,14 @@ class KeyRequests:
             responses.append(response % (entry.modify_index, len(body), body))
         return responses
 
-    async def _forward_reads(self, keys: ForwardedKeys, template: _Template, reads: list[_Read], started: float) -> None:
+    async def _forward_reads(self, forward: _Forward, template: _Template, reads: list[_Read], started: float) -> None:
         token, stale, consistent = template.token or self._tokens.default, template.stale, template.consistent
         requests = [
             KeyRequest(datacenter=self._datacenter, token=token, allow_stale=stale, require_consistent=consistent, key=read[1])
             for read in reads
         ]
         try:
-            outcomes = await keys.forward_reads(requests)
+            outcomes = await forward(requests)
         except Exception as error:
             outcomes = [error] * len(reads)
         seconds, count = perf_counter() - started, 0
@@ -282,7 +300,8 @@ class KeyRequests:
             op="set" if method == b"PUT" else "delete",
             dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
         )
-        group = self._keys.find_group(request.dir_ent.key)
+        router = self._keys.key_router
+        group = 0 if router is None else router.find_group(request.dir_ent.key)
         if group not in self._write_groups:
             self._write_groups[group] = GroupCommit(self._tasks, self._execute_writes)
         self._write_groups[group].add((client, template, request, group))

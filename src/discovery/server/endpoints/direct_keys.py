@@ -6,6 +6,7 @@ from typing import Any, Final, Protocol
 
 from discovery.model import methods
 from discovery.model.commands import KV
+from discovery.model.delegate import KeyRouter
 from discovery.model.errors import DiscoveryError, Moved, NoLeader
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method
@@ -51,9 +52,9 @@ class ServerKeys:
         self._leader_link = leader_link
         self._write_rule = server.dispatcher.endpoints[methods.KVS_APPLY].rule
 
-    def find_group(self, key: str) -> int:
-        router = self._dispatcher.key_router
-        return 0 if router is None else router.find_group(key)
+    @property
+    def key_router(self) -> KeyRouter | None:
+        return self._dispatcher.key_router
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.

@@ -98,7 +98,7 @@ class RangeRouter:
     """Implementation of `model.delegate.KeyRouter`. All arguments but `groups` are those of `logic.routing.Router`."""
 
     def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide, key_reads: Sequence[KeyRead] = ()) -> None:
-        self.methods: Final = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
+        self.methods: Final[frozenset[str]] = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
         self._ranges = groups.ranges
         self._router = Router(groups, hold_seconds, divide, key_reads)
 
