@@ -79,10 +79,12 @@ def test_restore_gives_an_empty_cluster_the_same_keys_and_prefixes(tmp_path: Pat
         (tmp_path / name).mkdir()
     old = RangeCluster(tmp_path / "old", clients=1, flags=STABLE_LEADERS)
     old.servers[0].flags += (f'-hcl=backup {{ directory = "{scheduled}" interval = "2s" retain = 0 }}',)
-    with run_ranges(old, "a/"):
+    with run_ranges(old):
+        old.create("a/", Depth=1)
         old.create("b/", MaxSize=1 << 20)
         (client,) = old.clients
         session = fill(client)
+        run_command(client, "range", "split", "a/200")
         last_index = write_and_read_index(client, "a/deleted")
         client.http("DELETE", "/v1/kv/a/deleted")
         keys, prefixes = read_all(client), read_layout(old)
