@@ -38,7 +38,7 @@ PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Sub
 TIME: Final = r'"20\d\d-[^"]+"'
 
 OWN_NAMES: Final = re.compile(
-    r"(AgentCommand|Etcd|History)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|Status\.(Bootstrap|Delays|Leave|ReadIndex)|"
+    r"(AgentCommand|Etcd|History|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|Status\.(Bootstrap|Delays|Leave|ReadIndex)|"
     r"Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServiceHealth|ServiceSummaries|TokenUse|"
     r"Usage|WriteAccess)"
