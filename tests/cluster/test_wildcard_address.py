@@ -53,6 +53,8 @@ def test_all_listeners_serve_both_families(tmp_path: Path, client_addr: str) -> 
     query = dns.message.make_query("s1.node.consul", "A")
     try:
         agent.start()
+        # HTTP is the last listener that an agent opens.
+        until(lambda: get_status("::1", ports["http"], "GET", "/v1/status/leader"), "the HTTP listener")
         until(lambda: get_status("::1", etcd_port, "GET", "/version"), "etcd's listener")
         until(lambda: dns.query.tcp(query, "::1", 10, ports["dns"]).answer, "the node in the catalog")
         for host in ("127.0.0.1", "127.0.0.2", "::1"):
