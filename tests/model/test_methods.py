@@ -41,6 +41,8 @@ WITHOUT_INDEX = (
     "ACL.Authorize",
     "ConnectCA.ConfigurationGet",
     "Internal.WriteAccess",
+    "Range.OpenView",
+    "Range.Status",
 )
 """Methods that do not support blocking queries, although their requests have the fields for them."""
 READS = [

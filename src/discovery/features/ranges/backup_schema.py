@@ -33,31 +33,31 @@ class RemoveRetired(msgspec.Struct, array_like=True, tag=75, frozen=True):
 class OpenViewRequest(QueryOptions, frozen=True, kw_only=True):
     """Request to hold the present rows of a range under the name `view`. It fails unless the range owns exactly `span`."""
 
-    view: str
-    span: Span
+    view: str = ""
+    span: Span = Span("", "")
 
 
 class OpenViewReply(Record, frozen=True, kw_only=True):
-    size: int
+    size: int = 0
     """Bytes of the encoded snapshot."""
 
 
 class ReadViewRequest(Request, frozen=True, kw_only=True):
     """Request for the bytes of a view from `offset` on. Reads are in order, and only the last one may be repeated."""
 
-    view: str
-    offset: int
+    view: str = ""
+    offset: int = 0
 
 
 class ReadViewReply(Record, frozen=True, kw_only=True):
-    data: bytes
+    data: bytes = b""
 
 
 class HoldViewRequest(Request, frozen=True, kw_only=True):
     """Request to release a view after `seconds`, unless another such request arrives."""
 
-    view: str
-    seconds: float
+    view: str = ""
+    seconds: float = 0.0
 
 
 OPEN_VIEW: Final = Method("Range.OpenView", OpenViewRequest, OpenViewReply, servers_only=True)
