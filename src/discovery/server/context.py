@@ -16,6 +16,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
+from discovery.model.records import DirEntry
 from discovery.model.requests import Empty, QueryOptions
 from discovery.model.server_members import ALIVE, Member, ServerMember, find_servers
 from discovery.state.store import StateStore
@@ -73,6 +74,8 @@ class GroupContext:
     """Adds a task that runs while this replica leads. It starts again when it ends."""
     on_applied: list[Callable[[], None]] = field(default_factory=list)
     """Functions to call after each pass that applies log entries."""
+    admit_write: Callable[[Iterable[DirEntry]], Awaitable[None]] | None = None
+    """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
 
     def add_read(
         self,

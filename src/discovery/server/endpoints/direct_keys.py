@@ -44,6 +44,7 @@ class ServerKeys:
     """Implementation of `model.delegate.DirectKeys` on a server."""
 
     def __init__(self, server: GroupContext, guard: Guard | None, leader_link: BatchLink) -> None:
+        self._server = server
         self._replica = server.replica
         self._store = server.store
         self._dispatcher = server.dispatcher
@@ -117,6 +118,8 @@ class ServerKeys:
 
     async def _apply(self, requests: Sequence[KVSRequest]) -> list[Any]:
         """Execute the writes as the leader. Return the reply or the error of each, or None if the dispatcher must execute it."""
+        if self._server.admit_write is not None:
+            await self._server.admit_write(each.dir_ent for each in requests)
         checked = list(map(self._check, requests))
         commands = [each for each in checked if type(each) is KV]
         if len(commands) == len(checked):

@@ -91,6 +91,8 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
 
 async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
     command = validate_kv(request)
+    if server.admit_write is not None:
+        await server.admit_write([request.dir_ent])
     require_writable(server.store, request.op, request.dir_ent)
     if request.op == "lock":
         command = await prepare(command)
@@ -120,6 +122,8 @@ def validate_kv(request: r.KVSRequest) -> c.KV:
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
+    if server.admit_write is not None:
+        await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
     command = await prepare(c.Txn(replace(request, token=""), current_time()))
     errors = []
     for number, op in enumerate(request.ops):

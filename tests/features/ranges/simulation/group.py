@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from discovery.features.ranges.logic.throttle import Throttle
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model.commands import encode_block
@@ -33,6 +34,8 @@ class Group:
         """End of the lock-delay of each key."""
         self.late_requests: list[Future] = []
         """Requests that are still in the network, although their callers have given up."""
+        self.throttle: Throttle | None = None
+        """That of the latest leader."""
         self.waiting: dict[Future, Callable[[], None]] = {}
         """Blocking queries at the leader, each with a check that it has no reason to return."""
         self._environment, self._on_applied = environment, on_applied

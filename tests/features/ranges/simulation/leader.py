@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from discovery.features.ranges import routing_schema as routing
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves, parts, sessions
+from discovery.features.ranges.logic.throttle import Throttle
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
@@ -25,7 +26,7 @@ from discovery.state.store import StateStore
 from .environment import Violation
 from .group import Group
 from .network import Network, TableCopy
-from .scheduler import Sleep
+from .scheduler import Future, Sleep
 
 RETRY_SECONDS: Final = 0.2
 DELAYED: Final = "lock-delay"
@@ -53,6 +54,8 @@ class Leader:
                 if old is None or not old.is_last:
                     return old
             chunk = source.state.read_chunk(move.id, attempt, start, environment.plan.chunk_keys)
+            if chunk is not None and source.throttle is not None:
+                source.throttle.on_chunk(chunk)
             if chunk is None or not chunk.is_last:
                 return chunk
             remaining = ((key, until - environment.now) for key, until in source.delays.items() if key in move.span)
@@ -78,7 +81,12 @@ class Leader:
         return await self._own.wait(self.store, topics, seconds)
 
     def list_duties(self, copy: TableCopy) -> list[Callable[[], Awaitable[None]]]:
-        duties: list[Callable[[], Awaitable[None]]] = [partial(self._drive_moves, copy), moves.FreezeLimit(self).run]
+        throttle = self._own.throttle = Throttle(self)
+        duties: list[Callable[[], Awaitable[None]]] = [
+            partial(self._drive_moves, copy),
+            moves.FreezeLimit(self).run,
+            throttle.run,
+        ]
         return duties if self.group == MAIN else [*duties, partial(sessions.follow_sessions, self)]
 
     async def _drive_moves(self, copy: TableCopy) -> None:
@@ -116,6 +124,13 @@ async def execute(network: Network, method: Method[Any, Any], request: Any, grou
 
 
 async def _write(network: Network, group: Group, write: c.KV | c.Txn) -> Any:
+    if group.throttle is not None and group.throttle.is_active:
+        admitted = Future(network.environment)
+        ops = [] if isinstance(write, c.KV) else write.request.ops
+        entries = [DirEntry(key=write.key, value=write.value)] if isinstance(write, c.KV) else []
+        group.throttle.admit(entries + [op.kv.dir_ent for op in ops if op.kv], admitted.set)
+        network.environment.counters["writes throttled"] += not admitted.is_done
+        await admitted
     command = write if group.id == MAIN else await sessions.prepare_locks(Leader(network, group), write)
     # This is `LockDelays.is_delayed` in virtual time.
     for lock in sessions.list_locks(write):

@@ -18,7 +18,7 @@ SECONDS = 5
 REQUIRED_EVENTS = (
     "cancel", "create", "delete", "merge", "split",
     "election", "late requests", "long outage", "phase aborted", "reload", "repeated steps",
-    "tombstones reaped", "writes with unknown outcome",
+    "tombstones reaped", "writes throttled", "writes with unknown outcome",
     "KVS.Apply done", "KVS.Get done", "KVS.List done", "KVS.ListKeys done", "Txn.Apply done", "locks acquired",
     "locks released by Abort", "locks released by EndSession", "locks released by Own",
 )  # fmt: skip

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -19,12 +19,14 @@ from discovery.features.ranges.leader_schema import (
     SessionsRequest,
     StepRequest,
 )
+from discovery.features.ranges.logic.throttle import Throttle
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model.commands import convert_field
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
 from discovery.model.methods import Method
 from discovery.model.query import Topic
+from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedSessions
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import GroupContext
@@ -57,6 +59,9 @@ class LeaderLink:
         self._context = context
         self._call = call
         self._limited_log = RateLimitedLog(context.log)
+        self._throttle = Throttle(self)
+        context.admit_write = self._admit_write
+        self.add_duty("write limit", self._throttle.run)
         context.add_endpoint(MOVE_STEP, self._serve_step, rule=SERVERS_ONLY, is_write=True)
         context.add_endpoint(MOVE_CHUNK, self._serve_chunk, rule=SERVERS_ONLY)
 
@@ -109,6 +114,13 @@ class LeaderLink:
         await self._context.replica.finish_entry()
         return changed.is_set()
 
+    async def _admit_write(self, entries: Iterable[DirEntry]) -> None:
+        if self._throttle.is_active:
+            admitted = asyncio.Event()
+            self._throttle.admit(entries, admitted.set)
+            await admitted.wait()
+            await self._context.replica.finish_entry()
+
     async def _serve_step(self, request: StepRequest) -> bytes:
         return _encode(await self._context.propose(_decode(request.command, _STEP)))
 
@@ -116,6 +128,8 @@ class LeaderLink:
         await self._context.replica.finish_entry()
         state = self.store.feature(State)
         chunk = state.read_chunk(request.move_id, request.attempt, _decode(request.cursor, s.Cursor))
+        if chunk is not None:
+            self._throttle.on_chunk(chunk)
         if chunk is not None and chunk.is_last and (move := state.move) is not None:
             remaining = self._context.lock_delays.list_remaining().items()
             delays = [s.LockDelay(key, nanoseconds) for key, nanoseconds in remaining if key in move.span]

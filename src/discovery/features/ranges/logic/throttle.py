@@ -1,0 +1,91 @@
+"""The limit on writes at the source of a move. Without it, a target that is slower than the writers never catches up."""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from discovery.features.ranges.schema import COPYING, Chunk, Cursor
+from discovery.features.ranges.spans import Span
+from discovery.features.ranges.state import GROUP, State
+from discovery.features.ranges.state.owner import entry_size
+from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
+from discovery.model.records import DirEntry
+
+from .group_leader import GroupLeader
+
+_WRITE_SHARE: Final = 0.4
+"""Bytes that may be written for each copied one. A write can cause a second change, such as the release of its lock."""
+_BYTES_PER_KEY: Final = CHUNK_BYTES // CHUNK_KEYS
+"""What a key costs in addition to its size."""
+_CHECK_SECONDS: Final = 0.25
+_MAX_IDLE_CHECKS: Final = 4
+"""Checks without a chunk after which the limit ends, so that a target that has failed delays writes only for a second."""
+
+
+class Throttle:
+    """Queue of the writes to a span, at the source's leader. Each chunk that the target reads lets less data pass than it has.
+
+    It only delays writes, so no invariant depends on it except the end of the move, and a new leader starts without it.
+    """
+
+    def __init__(self, leader: GroupLeader) -> None:
+        self._leader = leader
+        self._is_leading = False
+        self._span: Span | None = None
+        """None: writes are not limited."""
+        self._credit = 0.0
+        self._idle_checks = 0
+        self._last_start: Cursor | None = None
+        self._waiting: deque[tuple[int, Callable[[], object]]] = deque()
+
+    @property
+    def is_active(self) -> bool:
+        return self._span is not None
+
+    def admit(self, entries: Iterable[DirEntry], proceed: Callable[[], object]) -> None:
+        """Call `proceed`, at once or later, when a write of `entries` may be proposed."""
+        span = self._span
+        if span is not None and (cost := sum(_BYTES_PER_KEY + entry_size(each) for each in entries if each.key in span)):
+            self._waiting.append((cost, proceed))
+            self._spend_credit()
+        else:
+            proceed()
+
+    def on_chunk(self, chunk: Chunk) -> None:
+        """Count a chunk that this leader has just read for the target."""
+        # A target that cannot store a chunk, for example on a full disk, reads it again and again.
+        if chunk.start == self._last_start:
+            return
+        self._last_start = chunk.start
+        state = self._leader.store.feature(State)
+        if self._is_leading and state.move and state.status.phase == COPYING and (self.is_active or not chunk.is_current):
+            keys = chunk.end.changes - chunk.start.changes or len(chunk.rows)
+            copied = keys * _BYTES_PER_KEY + sum(map(entry_size, chunk.rows))
+            self._span, self._idle_checks = state.move.span, 0
+            self._credit = min(self._credit, 0) + _WRITE_SHARE * copied
+            self._spend_credit()
+
+    async def run(self) -> None:
+        """End the limit with each phase of the move, and when the target stops reading. This is a task of the leader."""
+        self._is_leading = True
+        try:
+            while True:
+                status = self._leader.store.feature(State).status
+                await self._leader.wait([GROUP], _CHECK_SECONDS if status.phase == COPYING else None)
+                self._idle_checks += 1
+                if status != self._leader.store.feature(State).status or self._idle_checks >= _MAX_IDLE_CHECKS:
+                    self._open()
+        finally:
+            self._is_leading = False
+            self._open()
+
+    def _spend_credit(self) -> None:
+        while self._waiting and self._credit > 0:
+            cost, proceed = self._waiting.popleft()
+            self._credit -= cost
+            proceed()
+
+    def _open(self) -> None:
+        self._span, self._credit = None, 0
+        while self._waiting:
+            self._waiting.popleft()[1]()
