@@ -25,8 +25,17 @@ class RangeCluster(Cluster):
     `settings` is HCL for the block `ranges`.
     """
 
-    def __init__(self, folder: Path, size: int = 3, *, clients: int = 0, flags: Sequence[str] = (), settings: str = "") -> None:
-        super().__init__(folder, size, clients=clients, flags=flags)
+    def __init__(
+        self,
+        folder: Path,
+        size: int = 3,
+        *,
+        clients: int = 0,
+        flags: Sequence[str] = (),
+        settings: str = "",
+        addresses: Sequence[str] = (),
+    ) -> None:
+        super().__init__(folder, size, clients=clients, flags=flags, addresses=addresses)
         for number, server in enumerate(self.servers):
             zone = ZONES[number % len(ZONES)]
             server.flags = (
