@@ -67,6 +67,13 @@ async def test_replayed_table_does_not_recreate_a_lost_directory(rig: Rig) -> No
     rig.assign.assert_not_called()
 
 
+async def test_replayed_table_does_not_report_a_removed_replica_as_lost(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    rig.is_confirmed = False
+    rig.list_replica(started=True)
+    assert await rig.reconcile() == ({}, [])
+    assert "lost its Raft log" not in caplog.text
+
+
 async def test_directory_without_its_log_counts_as_lost(rig: Rig) -> None:
     rig.directories.create(*KEY)
     (rig.directories.locate(*KEY) / LOG_FILE).unlink()

@@ -1,7 +1,7 @@
 """The replicas of one server: makes its directories and range processes follow the range table.
 
 The table in the own store may be old, above all while the server replays its log. That is enough to run a started replica whose
-log exists. A directory is created or deleted only after a quorum has confirmed the table.
+log exists. A directory is created, deleted or reported as lost only after a quorum has confirmed the table.
 """
 
 import asyncio
@@ -118,7 +118,11 @@ class ProcessManager:
         try:
             found = await asyncio.to_thread(self._directories.scan)
             await self._update_processes(table, found)
-            if any(self._plan_changes(table, found)) and await self._confirm_table():
+            lost = self._find_lost(table, found)
+            self._lost &= lost
+            if (lost != self._lost or any(self._plan_changes(table, found))) and await self._confirm_table():
+                await self._server.replica.finish_entry()
+                self._report_lost(found)
                 await self._change_directories(found)
         except (StorageError, OSError) as error:
             self._limited_log.warning(
@@ -151,8 +155,16 @@ class ProcessManager:
                 return await self._server.dispatcher.confirm_consistency()
         return False
 
+    def _find_lost(self, table: RangeTable, found: dict[Key, bool]) -> set[Key]:
+        return {key for key, each in self._list_own(table).items() if each.started and not found.get(key)}
+
+    def _report_lost(self, found: dict[Key, bool]) -> None:
+        for key in self._find_lost(self._get_table(), found) - self._lost:
+            values = fields(range=key[0], replica=key[1], directory=self._directories.locate(*key))
+            _log.error("replica has lost its Raft log and will be replaced; check whether its disk is mounted", extra=values)
+            self._lost.add(key)
+
     async def _change_directories(self, found: dict[Key, bool]) -> None:
-        await self._server.replica.finish_entry()
         missing, removed = self._plan_changes(self._get_table(), found)
         for key in missing:
             await asyncio.to_thread(self._directories.create, *key)
@@ -167,15 +179,10 @@ class ProcessManager:
     # --- Processes ---
 
     async def _update_processes(self, table: RangeTable, found: dict[Key, bool]) -> None:
-        started = {key: each for key, each in self._list_own(table).items() if each.started}
-        lost = {key for key in started if not found.get(key)}
-        for key in lost - self._lost:
-            values = fields(range=key[0], replica=key[1], directory=self._directories.locate(*key))
-            _log.error("replica has lost its Raft log and will be replaced; check whether its disk is mounted", extra=values)
-        self._lost = lost
         assigned: defaultdict[int, set[int]] = defaultdict(set)
-        for key in started.keys() - lost:
-            assigned[started[key].process].add(key[1])
+        for key, each in self._list_own(table).items():
+            if each.started and found.get(key):
+                assigned[each.process].add(each.id)
         if assigned:
             settings, servers = self._build_settings(), self._map_servers(table)
             for number, replicas in assigned.items():
