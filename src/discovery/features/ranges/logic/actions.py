@@ -27,7 +27,7 @@ class Action(NamedTuple):
 def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[ServerView]:
     """Return the servers that can take another replica of a range that has `replicas`."""
     taken = {each.server for each in replicas}
-    load = count_replicas(survey.table)
+    load = survey.replica_counts
     return [
         server
         for server in survey.servers.values()
@@ -40,7 +40,7 @@ def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[Se
 
 def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:
     """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas."""
-    zones, load = count_zones(survey, kept), count_replicas(survey.table)
+    zones, load = count_zones(survey, kept), survey.replica_counts
     return min(
         list_candidates(survey, replicas), key=lambda each: (zones[each.failure_domain], load[each.id], each.name), default=None
     )
@@ -48,10 +48,6 @@ def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequen
 
 def count_zones(survey: Survey, replicas: Iterable[RangeReplica]) -> Counter[tuple[str, str]]:
     return Counter(survey.get_server(each.server).failure_domain for each in replicas)
-
-
-def count_replicas(table: RangeTable) -> Counter[str]:
-    return Counter(each.server for row in table.ranges for each in row.replicas if not each.leaving)
 
 
 def count_leaders(survey: Survey) -> Counter[str]:

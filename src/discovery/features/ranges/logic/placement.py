@@ -24,7 +24,6 @@ from .actions import (
     Action,
     choose_server,
     count_leaders,
-    count_replicas,
     count_zones,
     create_replica,
     list_candidates,
@@ -64,8 +63,7 @@ def _describe(survey: Survey, view: RangeView, replica: RangeReplica) -> dict[st
 
 def _add_replica(survey: Survey, view: RangeView, server: ServerView, event: str) -> Action | None:
     """Add a replica, unless the server is receiving the snapshot of another range."""
-    receiving = (each.server for other in survey.list_ranges() if other.leader and other.has_data for each in other.newcomers)
-    if server.id in receiving:
+    if server.id in survey.receiving_servers:
         return None
     return _put_replica(survey, view, create_replica(survey.table, survey.table.next_id, server), event)
 
@@ -123,7 +121,7 @@ def _can_change(view: RangeView) -> bool:
 def _retire_surplus(survey: Survey, view: RangeView) -> Action | None:
     if not _can_change(view) or len(view.staying) <= view.wanted:
         return None
-    zones, load = count_zones(survey, view.staying), count_replicas(survey.table)
+    zones, load = count_zones(survey, view.staying), survey.replica_counts
 
     def rank(replica: RangeReplica) -> tuple[int, ...]:
         zone = survey.get_server(replica.server).failure_domain
@@ -151,8 +149,8 @@ def _restore_missing(survey: Survey, view: RangeView) -> Action | None:
 
 def _separate_zones(survey: Survey, view: RangeView) -> Action | None:
     """Add a replica in another zone. `_retire_surplus` then removes one from the zone that has the most."""
-    server = choose_server(survey, view.row.replicas, view.staying) if view.is_settled else None
     zones = count_zones(survey, view.staying)
+    server = choose_server(survey, view.row.replicas, view.staying) if view.is_settled and max(zones.values()) > 1 else None
     if server is None or max(zones.values()) - zones[server.failure_domain] < 2:
         return None
     return _add_replica(survey, view, server, "adding replica to range in another zone")
@@ -180,10 +178,12 @@ def _are_settled(views: Iterable[RangeView]) -> bool:
 
 def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | None:
     """Add a replica if the one that `_retire_surplus` then removes is on a server with at least two more."""
-    load = count_replicas(survey.table)
+    load = survey.replica_counts
     best: tuple[int, RangeView, ServerView] | None = None
     for view in views if _are_settled(views) else ():
         for server in list_candidates(survey, view.row.replicas):
+            if max(load[each.server] for each in view.staying) - load[server.id] < 2:
+                continue
             zones = count_zones(survey, view.staying) + Counter([server.failure_domain])
             ranks = [(zones[survey.get_server(each.server).failure_domain], load[each.server]) for each in view.staying]
             crowding, highest = max(ranks)

@@ -20,7 +20,7 @@ _MERGE_FRACTION: Final = 4
 
 
 def choose_prefix_action(survey: Survey, prefix: RangedPrefix) -> Action | None:
-    views = [view for view in survey.list_ranges() if view.row.prefix == prefix.prefix]
+    views = survey.list_ranges(prefix.prefix)
     if prefix.deleting:
         return _delete(survey, prefix, views)
     if not any(view.has_data for view in views):
@@ -34,7 +34,7 @@ def choose_prefix_action(survey: Survey, prefix: RangedPrefix) -> Action | None:
 
 def list_small_neighbours(survey: Survey, prefix: RangedPrefix) -> list[tuple[str, RangeView, RangeView]]:
     """Return the neighbours that together are small enough to merge, each pair after the key at their boundary."""
-    spans = {view.row.span: view for view in survey.list_ranges() if view.row.span and view.row.prefix == prefix.prefix}
+    spans = {view.row.span: view for view in survey.list_ranges(prefix.prefix) if view.row.span}
     pairs = ((upper.start, spans[lower], spans[upper]) for lower, upper in pairwise(sorted(spans)) if lower.end == upper.start)
     return [
         (key, lower, upper)

@@ -44,7 +44,7 @@ def _find_obstacle(survey: Survey, view: RangeView) -> str:
 
 
 def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
-    views = [view for view in survey.list_ranges() if view.row.prefix == prefix.prefix and view.row.span and not view.row.phase]
+    views = [view for view in survey.list_ranges(prefix.prefix) if view.row.span and not view.row.phase]
     return PrefixStatus(
         prefix=prefix.prefix,
         depth=prefix.depth,

@@ -1,6 +1,9 @@
 """What the controller knows at one moment: the range table, combined with the reports of the servers."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 from discovery.features.ranges.control import DEFAULT_REPLICAS, MemberReport, ReplicaReport
@@ -23,7 +26,8 @@ class ServerView(NamedTuple):
         return (self.zone, "") if self.zone else ("", self.id)
 
 
-class Survey(NamedTuple):
+@dataclass(frozen=True)
+class Survey:
     """Range table, servers by node ID, and the reports of the last round by replica id.
 
     `overdue` has the ids of the replicas that have not reported for `repair_after`. `needless_boundaries` has the keys between
@@ -32,7 +36,7 @@ class Survey(NamedTuple):
 
     table: RangeTable
     servers: Mapping[str, ServerView]
-    reports: Mapping[int, ReplicaReport] = {}
+    reports: Mapping[int, ReplicaReport] = field(default_factory=dict)
     overdue: Collection[int] = ()
     needless_boundaries: Collection[str] = ()
 
@@ -43,9 +47,21 @@ class Survey(NamedTuple):
         """Return whether all replicas must move away from a server."""
         return server_id in self.table.draining or self.get_server(server_id).is_leaving
 
-    def list_ranges(self) -> list["RangeView"]:
-        """Return all ranges except those that a restore has replaced."""
-        return [RangeView(self, row) for row in self.table.ranges if row.phase != "retired"]
+    def list_ranges(self, prefix: str | None = None) -> list["RangeView"]:
+        """Return the ranges of one ranged prefix or of all, except those that a restore has replaced."""
+        return [RangeView(self, row) for row in self.table.ranges if prefix in (None, row.prefix) and row.phase != "retired"]
+
+    # The rules need these two for each range. To compute them each time would block the main leader if there are many.
+
+    @cached_property
+    def replica_counts(self) -> Counter[str]:
+        """Number of staying replicas by the node ID of their server."""
+        return Counter(each.server for row in self.table.ranges for each in row.replicas if not each.leaving)
+
+    @cached_property
+    def receiving_servers(self) -> set[str]:
+        """Node IDs of the servers that are receiving the snapshot of a range."""
+        return {each.server for view in self.list_ranges() if view.leader and view.has_data for each in view.newcomers}
 
 
 def count_spare_voters(members: Iterable[MemberReport]) -> int:
@@ -91,7 +107,7 @@ class RangeView:
         """Report with the most recent number of keys and size. They are 0 if no replica reports."""
         return self.leader or self.find_longest_log() or ReplicaReport(id=0)
 
-    @property
+    @cached_property
     def wanted(self) -> int:
         """Number of replicas that the range should have."""
         prefix = self._survey.table.find_prefix(self.row.prefix)
@@ -105,7 +121,7 @@ class RangeView:
         """Whether it may have keys. If not, it can be deleted without loss."""
         return bool(self.row.span or self.row.phase or self._survey.table.find_move(self.row.id))
 
-    @property
+    @cached_property
     def newcomers(self) -> list[RangeReplica]:
         """Replicas that are to become voters."""
         return [each for each in self.staying if not self.is_voter(each)]
@@ -115,7 +131,7 @@ class RangeView:
         """Whether it has a leader, and all voters follow it."""
         return self.leader is not None and all(each.healthy for each in self.members.values() if each.voter)
 
-    @property
+    @cached_property
     def is_settled(self) -> bool:
         """Whether it is healthy, has the wanted number of voters, and none is being added or removed."""
         return self.is_healthy and not self.newcomers and len(self.staying) == len(self.row.replicas) == self.wanted

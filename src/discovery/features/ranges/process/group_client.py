@@ -123,7 +123,9 @@ class GroupClient:
         key = range_id, not method.write and getattr(request, "allow_stale", False)
         target = self._targets.get(key)
         if target is None:
-            self._targets = {other: each for other, each in self._targets.items() if self._find_addresses(other[0])}
+            # Forget deleted ranges only at powers of two, or the first list over hundreds of ranges would block the agent.
+            if len(self._targets).bit_count() == 1:
+                self._targets = {other: each for other, each in self._targets.items() if self._find_addresses(other[0])}
             target = _Target(range_id, partial(self._find_addresses, range_id), partial(self._probe, *key), self._tasks)
             self._targets[key] = target
         return target
