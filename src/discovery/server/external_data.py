@@ -21,10 +21,8 @@ class Attachment(NamedTuple):
 class ExternalData(NamedTuple):
     """What a feature adds to saves and restores. All functions raise `DiscoveryError`, which fails the whole operation."""
 
-    wait_until_stable: Callable[[], Awaitable[None]]
-    """Returns when a snapshot of the state would tell where all the data is."""
     attach: Callable[[Snapshot], AbstractAsyncContextManager[Attachment]]
-    """Holds views of the data that belongs to a snapshot of the state."""
+    """Holds views of the data that belongs to a snapshot of the state. Raises `Moved` if a later snapshot is needed."""
     restore: Callable[[Iterator[Iterator[bytes]]], AbstractAsyncContextManager[None]]
     """Stores the data of an archive aside. The block replaces the state, and the exit waits until the data is in use.
 

@@ -11,7 +11,7 @@ from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import NoLeader, RequestFailed
+from discovery.model.errors import Moved, NoLeader, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.requests import QueryMeta
 from discovery.raft.messages import SnapshotMeta
@@ -33,6 +33,9 @@ from .external_data import FindExternalData
 _MAX_DOWNLOADS: Final = 4
 """Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
 _QUEUE_SECONDS: Final = 60.0
+_MOVE_WAIT_SECONDS: Final = 120.0
+"""Time for which a save begins again because external data is moving."""
+_MOVE_RETRY_SECONDS: Final = 0.2
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -176,8 +179,17 @@ class SnapshotArchive:
 
         Raises `RequestFailed`.
         """
-        if external := await self._find_external_data(self._store.used_capabilities):
-            await external.wait_until_stable()
+        deadline = time.monotonic() + _MOVE_WAIT_SECONDS
+        while True:
+            try:
+                return await self._try_to_save(sink)
+            except Moved as error:
+                if time.monotonic() > deadline:
+                    raise RequestFailed(f"{error}; tried for {_MOVE_WAIT_SECONDS:g} s") from None
+            await asyncio.sleep(_MOVE_RETRY_SECONDS)
+
+    async def _try_to_save(self, sink: ArchiveSink) -> None:
+        """Write an archive. Raises `RequestFailed`, and before it has started `sink` also `Moved`."""
         position, view = await self._snapshots.capture()
         drops, rate = self._store.drops, MinimumRate()
 

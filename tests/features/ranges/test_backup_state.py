@@ -1,6 +1,7 @@
 """Saves and restores of ranges on plain stores: the rows of an archive, and the change from old ranges to new ones."""
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -8,14 +9,14 @@ from msgspec.structs import replace
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.backups.archive import ATTEMPT, read_commands, read_contents
-from discovery.features.ranges.backups.save import list_saved_ranges
+from discovery.features.ranges.backups.save import attach, list_saved_ranges
 from discovery.features.ranges.backups.views import capture_rows
-from discovery.features.ranges.spans import MAIN, span_of
+from discovery.features.ranges.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model import commands as c
-from discovery.model.errors import Moved, RequestFailed
+from discovery.model.errors import Moved, NoLeader, RequestFailed
 from discovery.model.records import Session
-from discovery.state.snapshot import InvalidSnapshot
+from discovery.state.snapshot import InvalidSnapshot, read_rows
 from discovery.state.store import StateStore
 from tests.schema import SCHEMA
 from tests.state.store_helpers import encode_snapshot, uuid
@@ -89,27 +90,79 @@ def test_range_of_an_archive_must_have_only_its_own_keys() -> None:
         list(read_commands(SCHEMA, capture_rows(old, SPAN).chunks(), NEW, span_of("w/")))
 
 
-def test_save_fails_at_every_step_of_a_move() -> None:
-    main, group = start_move()
-    steps = [(main, s.Release(MOVE.id, 1)), (group, s.Own(MOVE.id, 1, 9)), (main, s.Publish(MOVE.id))]
-    for store, command in steps:
-        with pytest.raises(RequestFailed, match="while keys move"):
-            list_saved_ranges(main.capture())
-        apply(store, command)
-    assert [(row.id, span) for row, span in list_saved_ranges(main.capture())] == [(1, SPAN)]
+def save(main: StateStore, groups: dict[int, StateStore]) -> list[bytes]:
+    """Return the snapshots of an archive."""
+    state = main.capture()
+    views = [capture_rows(groups[row.id], span) for row, span in list_saved_ranges(state)]
+    return [b"".join(each.chunks()) for each in (state, *views)]
 
-    back = replace(MOVE, id=3, source=1, target=MAIN)
-    apply(group, s.Begin(back, 1))
-    for step in (s.Freeze(3, 1), s.Release(3, 1)):
-        apply(group, step)
-        with pytest.raises(RequestFailed, match="its keys are moving"):
-            capture_rows(group, SPAN)
+
+@pytest.mark.parametrize(("source", "target"), [(MAIN, 1), (1, MAIN), (1, 4)])
+def test_save_has_each_key_once_or_is_repeated_at_every_step_of_a_move(source: int, target: int) -> None:
+    if source == MAIN:
+        main, first = StateStore(SCHEMA), create_range_store(SCHEMA)
+        change_table(main, prefixes=(PREFIX,), ranges=(s.Range(id=1, prefix="v/"),))
+    else:
+        main, first = create_groups()
+    groups = {MAIN: main, 1: first, 4: create_range_store(SCHEMA)}
+    move = s.Move(id=5, source=source, target=target, prefix="v/", span=Span("v/m", SPAN.end) if target == 4 else SPAN)
+    change_table(main, next_id=6, moves=(move,), ranges=(*main.feature(State).table.ranges, s.Range(id=4, prefix="v/")))
+    apply(groups[source], c.KV("set", "v/a"), c.KV("set", "v/z"))
+
+    def check_save() -> None:
+        snapshots = save(main, groups)
+        assert [row.key for section, rows in read_rows(SCHEMA, snapshots) if section == "kv" for row in rows] == ["v/a", "v/z"]
+        assert len(read_contents(SCHEMA, snapshots[:1]).ranges) == len(snapshots) - 1
+        restored = StateStore(SCHEMA)
+        restore(restored, snapshots[0])
+        assert not restored.feature(State).table.moves
+        if len(snapshots) == 1:
+            assert apply(restored, c.KV("set", "v/z"))
+
+    for command in (s.Begin(move, 1), s.Freeze(move.id, 1)):
+        apply(groups[source], command)
+        check_save()
+    chunk = groups[source].feature(State).read_chunk(move.id, 1, s.Cursor())
+    assert chunk is not None
+    apply(groups[target], s.Load(move, 1, chunk))
+    check_save()
+    for group, step in ((source, s.Release(move.id, 1)), (target, s.Own(move.id, 1, 9))):
+        apply(groups[group], step)
+        with pytest.raises(Moved):
+            save(main, groups)
+    apply(main, s.Publish(move.id))
+    check_save()
+
+
+def test_session_that_ended_in_a_frozen_range_still_deletes_its_restored_key() -> None:
+    _, old = create_groups()
+    holder, back = Session(id=uuid(1), behavior="delete"), replace(MOVE, id=3, source=1, target=MAIN)
+    apply(old, s.WithSessions([holder], c.KV("lock", "v/lock", session=holder.id)))
+    apply(old, s.Begin(back, 1), s.Freeze(back.id, 1), s.EndSession(holder.id))
+
+    new = create_range_store(SCHEMA)
+    apply(new, *read_commands(SCHEMA, capture_rows(old, SPAN).chunks(), NEW, SPAN), s.Own(NEW.id, ATTEMPT, 0))
+    apply(new, s.EndSession(holder.id))
+
+    assert [entry.key for entry in new.kv.entries("")] == ["v/a"]
+
+
+@pytest.mark.parametrize(("is_removed", "expected"), [(False, RequestFailed), (True, Moved)])
+async def test_save_never_omits_a_range_without_a_leader(is_removed: bool, expected: type[Exception]) -> None:
+    main, _ = create_groups()
+    state = main.capture()
+    if is_removed:
+        change_table(main, ranges=())
+    with pytest.raises(RequestFailed, match=r'cannot save range 1 \("v/"\): no majority') as failure:
+        async with attach(Mock(store=main), Mock(call=AsyncMock(side_effect=NoLeader("no majority"))), state):
+            pass
+    assert failure.type is expected
 
 
 def test_save_fails_if_the_table_lacks_keys_of_the_main_group() -> None:
     main, _ = create_groups()
     change_table(main, ranges=())
-    with pytest.raises(RequestFailed):
+    with pytest.raises(Moved):
         list_saved_ranges(main.capture())
 
 

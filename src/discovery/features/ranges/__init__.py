@@ -9,7 +9,6 @@ from discovery.model.methods import Method
 from . import backup_schema, control, leader_schema, routing_schema, schema
 
 _METHODS: Final[tuple[Method[Any, Any], ...]] = (
-    *backup_schema.METHODS,
     *control.METHODS,
     *leader_schema.METHODS,
     *routing_schema.METHODS,

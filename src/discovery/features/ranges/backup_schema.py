@@ -1,6 +1,6 @@
 """Log commands and RPC methods for backups of ranges. `backups/` describes their use."""
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -31,38 +31,27 @@ class RemoveRetired(msgspec.Struct, array_like=True, tag=75, frozen=True):
 
 
 class OpenViewRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request to hold the present rows of a range under the name `view`. It fails unless the range owns exactly `span`."""
+    """Request to hold the present rows of a range. It fails with `Moved` unless the range owns exactly `span`."""
 
-    view: str = ""
     span: Span = Span("", "")
 
 
 class OpenViewReply(Record, frozen=True, kw_only=True):
+    """Name of a view, address of the process that holds it, and bytes of its encoded snapshot."""
+
+    view: str = ""
+    address: str = ""
     size: int = 0
-    """Bytes of the encoded snapshot."""
 
 
-class ReadViewRequest(Request, frozen=True, kw_only=True):
-    """Request for the bytes of a view from `offset` on. Reads are in order, and only the last one may be repeated."""
-
+class ViewRequest(Request, frozen=True, kw_only=True):
     view: str = ""
-    offset: int = 0
-
-
-class ReadViewReply(Record, frozen=True, kw_only=True):
-    data: bytes = b""
-
-
-class HoldViewRequest(Request, frozen=True, kw_only=True):
-    """Request to release a view after `seconds`, unless another such request arrives."""
-
-    view: str = ""
-    seconds: float = 0.0
 
 
 OPEN_VIEW: Final = Method("Range.OpenView", OpenViewRequest, OpenViewReply, servers_only=True)
-READ_VIEW: Final = Method("Range.ReadView", ReadViewRequest, ReadViewReply, servers_only=True)
-HOLD_VIEW: Final = Method("Range.HoldView", HoldViewRequest, Empty, servers_only=True)
+READ_VIEW: Final = Method("Range.ReadView", ViewRequest, bytes, servers_only=True)
+"""Returns the next bytes of a view. The process executes this method and the next two, not a replica."""
+HOLD_VIEW: Final = Method("Range.HoldView", ViewRequest, Empty, servers_only=True)
+CLOSE_VIEW: Final = Method("Range.CloseView", ViewRequest, Empty, servers_only=True)
 
 COMMANDS: Final = (Retire, RemoveRetired)
-METHODS: Final[tuple[Method[Any, Any], ...]] = (OPEN_VIEW, READ_VIEW, HOLD_VIEW)

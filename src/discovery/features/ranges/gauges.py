@@ -2,13 +2,15 @@
 
 from collections.abc import Callable
 
+from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
 from .control import RangeList
 
 
-def install(metrics: Metrics, read_status: Callable[[], RangeList]) -> None:
+def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeList]) -> None:
     """Compute the gauges from `read_status` when they are read. It returns an empty list unless this server leads."""
+    metrics.state_kv_entries.read = lambda: main.usage().keys + sum(each.keys for each in read_status().ranges)
     metrics.ranges_count.read = lambda: len(read_status().ranges)
     metrics.ranges_unhealthy.read = lambda: sum(not each.healthy for each in read_status().ranges)
     metrics.ranges_without_leader.read = lambda: sum(not each.leader for each in read_status().ranges)

@@ -7,7 +7,7 @@ from discovery.server.context import ServerContext
 from discovery.server.external_data import ExternalData
 
 from . import gauges
-from .backups import save, views
+from .backups import save
 from .backups.restore import Restorer
 from .control import RangeList
 from .controller import endpoints
@@ -33,10 +33,8 @@ def install(server: ServerContext) -> ServerRanges:
     controller = Controller(server, link, processes.groups.call)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
-    gauges.install(server.metrics, lambda: controller.status() if controller.reports.are_known else RangeList())
-    views.install(server)
+    gauges.install(server.metrics, server.store, lambda: controller.status() if controller.reports.are_known else RangeList())
     external_data = ExternalData(
-        wait_until_stable=partial(save.wait_until_stable, link),
         attach=partial(save.attach, server, processes.groups),
         restore=Restorer(server, controller, link.propose).restore,
     )

@@ -30,8 +30,8 @@ def read_contents(schema: Schema, state: Iterable[bytes]) -> Contents:
             table = rows[-1]
         is_difference |= section == "scope" and not rows[0].section
     prefixes = {each.prefix: each for each in table.prefixes}
-    if table.moves or any(row.phase or row.prefix not in prefixes for row in table.ranges):
-        raise InvalidSnapshot("its table of ranges has an unfinished move or an unknown prefix")
+    if any(row.phase or row.prefix not in prefixes for row in table.ranges):
+        raise InvalidSnapshot("its table of ranges has an unfinished restore or an unknown prefix")
     return Contents([(prefixes[row.prefix], row.span) for row in table.ranges if row.span], is_difference)
 
 

@@ -1,19 +1,21 @@
-"""The rows of all ranges as the attachment of a backup."""
+"""The rows of all ranges as the attachment of a backup.
+
+The archive is right if every group owns, at the moment of its view, exactly the keys that the saved table gives it: each key
+is then in one view. A move prevents that only from `Release` to `Publish`.
+"""
 
 import asyncio
-import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final
 
 from discovery.features.ranges import backup_schema as b
-from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import GroupRow, Range, RangeTable
 from discovery.features.ranges.spans import MAIN, Ownership, Span
-from discovery.features.ranges.state import TABLE, State
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.methods import Method, Reply, Request
+from discovery.features.ranges.state import State
+from discovery.model.errors import DiscoveryError, Moved, RequestFailed
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method, Reply
 from discovery.server.context import ServerContext
 from discovery.server.external_data import Attachment
 from discovery.state.snapshot import Snapshot
@@ -21,38 +23,22 @@ from discovery.state.snapshot import Snapshot
 from .errors import describe_failure
 from .views import HOLD_SECONDS
 
-MOVE_WAIT_SECONDS: Final = 120.0
-"""Time that a save waits for the end of moves. Agents that forward it wait for five minutes."""
-
-
-async def wait_until_stable(main: GroupLeader) -> None:
-    """Return when the table has no move and no restore, or after `MOVE_WAIT_SECONDS`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(MOVE_WAIT_SECONDS):
-            while _is_changing(main.store.feature(State).table):
-                await main.wait([TABLE], None)
-
-
-def _is_changing(table: RangeTable) -> bool:
-    return bool(table.moves) or any(row.phase for row in table.ranges)
-
 
 def list_saved_ranges(state: Snapshot) -> list[tuple[Range, Span]]:
-    """Return the ranges that have all keys which a snapshot of the main group lacks. Raises `RequestFailed`."""
+    """Return the ranges that have all keys which a snapshot of the main group lacks. Raises `Moved`."""
     table: RangeTable = next(iter(state.rows("range_table")), RangeTable())
     group: GroupRow = next(iter(state.rows("range_group")), GroupRow(ownership=Ownership(is_main=True)))
-    if _is_changing(table) or group.ownership != table.ownership_of(MAIN):
-        raise RequestFailed(
-            'cannot save a snapshot while keys move between Raft groups: try again when "range list" shows no move'
-        )
+    if any(row.phase for row in table.ranges):
+        raise Moved("cannot save a snapshot during a restore")
+    if group.ownership != table.ownership_of(MAIN):
+        raise Moved("cannot save the main group: its keys are moving to or from a range")
     return [(row, row.span) for row in table.ranges if row.span]
 
 
 @asynccontextmanager
 async def attach(server: ServerContext, groups: GroupClient, state: Snapshot) -> AsyncIterator[Attachment]:
-    """Hold a view in each range of `state`. Raises `RequestFailed` with the name of a range that is unavailable."""
-    views = [_RemoteView(groups, row, span) for row, span in list_saved_ranges(state)]
-    holders = [server.tasks.spawn(view.keep_holding()) for view in views]
+    """Hold a view of each range of `state`. Raises `Moved`, and `RequestFailed` with the name of an unavailable range."""
+    views = [_RemoteView(server, groups, row, span) for row, span in list_saved_ranges(state)]
     try:
         # All at once, so that the moments of the ranges are close to that of the main group.
         for outcome in await asyncio.gather(*(view.open() for view in views), return_exceptions=True):
@@ -60,47 +46,64 @@ async def attach(server: ServerContext, groups: GroupClient, state: Snapshot) ->
                 raise outcome
         yield Attachment(sum(view.size for view in views), _read_in_turn(views))
     finally:
-        for view, holder in zip(views, holders, strict=True):
-            holder.cancel()
-            server.tasks.spawn(view.hold(0.0))
+        for view in views:
+            view.close()
 
 
 async def _read_in_turn(views: Sequence["_RemoteView"]) -> AsyncIterator[bytes]:
     for view in views:
-        offset = 0
-        while offset < view.size:
-            data = await view.read(offset)
-            offset += len(data)
+        remaining = view.size
+        while remaining > 0:
+            data = await view.read()
+            remaining -= len(data)
             yield data
+        view.close()
 
 
 class _RemoteView:
-    """View that the leader of a range holds. It is lost if that leader changes."""
+    """View in the process that had the leader of a range at the time of `open`. It is lost only if that process fails."""
 
-    def __init__(self, groups: GroupClient, row: Range, span: Span) -> None:
-        self._groups, self._row, self._span = groups, row, span
-        self._name = str(uuid.uuid4())
-        self.size = 0
+    def __init__(self, server: ServerContext, groups: GroupClient, row: Range, span: Span) -> None:
+        self._server, self._groups, self._row, self._span = server, groups, row, span
+        self._opened: b.OpenViewReply
+        self._is_closed = asyncio.Event()
+
+    @property
+    def size(self) -> int:
+        return self._opened.size
 
     async def open(self) -> None:
-        request = b.OpenViewRequest(view=self._name, span=self._span, require_consistent=True)
-        self.size = (await self._call(b.OPEN_VIEW, request)).size
-
-    async def read(self, offset: int) -> bytes:
-        return (await self._call(b.READ_VIEW, b.ReadViewRequest(view=self._name, offset=offset))).data
-
-    async def keep_holding(self) -> None:
-        while True:
-            await asyncio.sleep(HOLD_SECONDS / 4)
-            await self.hold(HOLD_SECONDS)
-
-    async def hold(self, seconds: float) -> None:
-        """Set the time of the release. A failure needs no report: the next read fails, or the view expires."""
-        with suppress(DiscoveryError):
-            await self._call(b.HOLD_VIEW, b.HoldViewRequest(view=self._name, seconds=seconds))
-
-    async def _call(self, method: Method[Request, Reply], request: Request) -> Reply:
+        request = b.OpenViewRequest(span=self._span, require_consistent=True)
         try:
-            return await self._groups.call(self._row.id, method, request)
+            self._opened = await self._groups.call(self._row.id, b.OPEN_VIEW, request)
         except DiscoveryError as error:
-            raise RequestFailed(f'cannot save range {self._row.id} ("{self._row.prefix}"): {describe_failure(error)}') from None
+            # A move may have removed the range.
+            is_removed = self._server.store.feature(State).table.find_range(self._row.id) is None
+            raise (Moved if is_removed or isinstance(error, Moved) else RequestFailed)(self._describe(error)) from None
+        self._server.tasks.spawn(self._hold_until_closed())
+
+    async def read(self) -> bytes:
+        try:
+            return await self._call(b.READ_VIEW)
+        except DiscoveryError as error:
+            raise RequestFailed(self._describe(error)) from None
+
+    def close(self) -> None:
+        self._is_closed.set()
+
+    async def _hold_until_closed(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_closed.wait(), HOLD_SECONDS / 4)
+            method = b.CLOSE_VIEW if self._is_closed.is_set() else b.HOLD_VIEW
+            # A failure needs no report: the next read fails, or the view expires.
+            with suppress(DiscoveryError):
+                await self._call(method)
+            if method is b.CLOSE_VIEW:
+                return
+
+    async def _call(self, method: Method[b.ViewRequest, Reply]) -> Reply:
+        return await self._groups.call_process(Address(self._opened.address), method, b.ViewRequest(view=self._opened.view))
+
+    def _describe(self, error: DiscoveryError) -> str:
+        return f'cannot save range {self._row.id} ("{self._row.prefix}"): {describe_failure(error)}'

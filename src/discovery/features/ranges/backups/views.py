@@ -1,88 +1,92 @@
-"""Views of the rows of a range, from which a server writes a backup."""
+"""Views of the rows of ranges, from which a server writes a backup.
+
+A view belongs to the process, not to the replica. So it outlasts an election, a move, and the removal of its replica.
+"""
 
 import asyncio
-from typing import Final
+import uuid
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from discovery.features.ranges import backup_schema as b
-from discovery.features.ranges.schema import FROZEN
 from discovery.features.ranges.spans import Ownership, Span
 from discovery.features.ranges.state import State
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import Moved, RequestFailed
+from discovery.model.methods import Method
 from discovery.model.requests import Empty
-from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import GroupContext
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
-from discovery.tasks import run_in_steps
+from discovery.tasks import BackgroundTasks, run_in_steps
 
 HOLD_SECONDS: Final = 60.0
-"""Time after which a range releases the view of a server that has failed."""
-
-
-def install(group: GroupContext) -> None:
-    views = _Views(group)
-    group.add_endpoint(b.OPEN_VIEW, views.open, rule=SERVERS_ONLY)
-    group.add_endpoint(b.READ_VIEW, views.read, rule=SERVERS_ONLY)
-    group.add_endpoint(b.HOLD_VIEW, views.hold, rule=SERVERS_ONLY)
+"""Time after which a process releases the view of a server that has failed."""
 
 
 def capture_rows(store: StateStore, span: Span) -> Snapshot:
-    """Return the keys of a range and its copies of sessions. Raises `RequestFailed` unless it has exactly `span`."""
+    """Return the keys of a range and its copies of sessions. Raises `Moved` unless it owns exactly `span`."""
     state = store.feature(State)
-    if state.ownership != Ownership(False, (span,)) or state.status.phase == FROZEN:
-        raise RequestFailed("its keys are moving to another Raft group, try again")
-    entries, sessions = store.kv.ordered.view(), list(store.sessions.table.rows.values())
+    if state.ownership != Ownership(False, (span,)):
+        raise Moved("its keys are moving to another Raft group")
+    entries, sessions = store.kv.ordered.view(), [*store.sessions.table.rows.values(), *state.list_ended_holders()]
     return Snapshot(store.schema, store.index, {"kv": entries.rows, "sessions": lambda: sessions}, [entries])
 
 
 class _View:
-    def __init__(self, snapshot: Snapshot) -> None:
-        self.snapshot = snapshot
+    def __init__(self, store: StateStore, span: Span) -> None:
+        self.snapshot = capture_rows(store, span)
         self.timer: asyncio.TimerHandle | None = None
-        self._chunks = snapshot.chunks()
-        self._offset, self._chunk = 0, b""
+        self._store, self._drops = store, store.drops
+        self._chunks = self.snapshot.chunks()
 
-    def read(self, offset: int) -> bytes:
-        if offset == self._offset + len(self._chunk):
-            self._offset, self._chunk = offset, next(self._chunks, b"")
-        if offset != self._offset or not self._chunk:
-            raise RequestFailed(f"the backup was read at byte {offset}, expected {self._offset + len(self._chunk)}")
-        return self._chunk
+    def read(self) -> bytes:
+        if self._store.drops != self._drops:
+            # The view would keep the whole old state in memory.
+            raise RequestFailed("its replica has installed a snapshot since the backup began, try again")
+        if (chunk := next(self._chunks, None)) is None:
+            raise RequestFailed("a part of its data was lost on the way, try again")
+        return chunk
 
 
-class _Views:
-    """Open views of one replica, by name."""
+class Views:
+    """Open views of one process. `endpoints` has the handlers of the methods that need no replica."""
 
-    def __init__(self, group: GroupContext) -> None:
-        self._group = group
+    def __init__(self, tasks: BackgroundTasks) -> None:
+        self._tasks = tasks
         self._views: dict[str, _View] = {}
+        self.endpoints: Mapping[Method[Any, Any], Callable[[Any], object]] = {
+            b.READ_VIEW: lambda request: self._get(request.view).read(),
+            b.HOLD_VIEW: lambda request: self._hold(request.view),
+            b.CLOSE_VIEW: lambda request: self._close(request.view),
+        }
 
-    async def open(self, request: b.OpenViewRequest) -> b.OpenViewReply:
-        await self._group.replica.finish_entry()
-        snapshot = capture_rows(self._group.store, request.span)
-        size = await run_in_steps(snapshot.measure())
-        self._views[request.view] = _View(snapshot)
-        self._release_after(request.view, HOLD_SECONDS)
-        return b.OpenViewReply(size=size)
+    @property
+    def are_open(self) -> bool:
+        return bool(self._views)
 
-    async def read(self, request: b.ReadViewRequest) -> b.ReadViewReply:
-        return b.ReadViewReply(data=self._get(request.view).read(request.offset))
-
-    async def hold(self, request: b.HoldViewRequest) -> Empty:
-        self._release_after(request.view, request.seconds)
-        return Empty()
+    async def open(self, group: GroupContext, address: str, request: b.OpenViewRequest) -> b.OpenViewReply:
+        """Open a view of a replica in this process, which has `address`. Raises `Moved`."""
+        await group.replica.finish_entry()
+        name = str(uuid.uuid4())
+        view = self._views[name] = _View(group.store, request.span)
+        try:
+            return b.OpenViewReply(view=name, address=address, size=await run_in_steps(view.snapshot.measure()))
+        finally:
+            self._hold(name)
 
     def _get(self, name: str) -> _View:
         if name not in self._views:
-            raise RequestFailed("its leader has changed since the backup began, try again")
+            raise RequestFailed("its process has restarted since the backup began, try again")
         return self._views[name]
 
-    def _release_after(self, name: str, seconds: float) -> None:
+    def _hold(self, name: str) -> Empty:
         view = self._get(name)
         if view.timer is not None:
             view.timer.cancel()
-        view.timer = asyncio.get_running_loop().call_later(seconds, self._release, name)
+        view.timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, self._close, name)
+        return Empty()
 
-    def _release(self, name: str) -> None:
+    def _close(self, name: str) -> Empty:
         if view := self._views.pop(name, None):
-            self._group.tasks.spawn(run_in_steps(view.snapshot.release()))
+            self._tasks.spawn(run_in_steps(view.snapshot.release()))
+        return Empty()

@@ -5,7 +5,6 @@ from functools import partial
 from discovery.daemon.children.child import run_child
 from discovery.daemon.garbage_collection import configure_collector
 
-from ..backups import views
 from ..leader import duties
 from ..routing import parts
 from .group import RangeGroup
@@ -16,7 +15,6 @@ def _install(group: RangeGroup) -> None:
     """Add the endpoints and leader tasks that a range has besides those for keys and transactions."""
     parts.install(group)
     duties.install(group)
-    views.install(group)
 
 
 if __name__ == "__main__":

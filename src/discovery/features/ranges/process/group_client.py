@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import is_blocking, reduce_wait
@@ -65,6 +65,15 @@ class GroupClient:
         send = self._send_batched if method.batched and not is_blocking(request) else self._send_alone
         reply: Reply = await self._call(send, range_id, method, request)
         return reply
+
+    async def call_process(self, address: Address, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a method that needs no replica in the range process at `address`, once. Raises `DiscoveryError`."""
+        try:
+            return await self._pool.call(address, method, request, compute_timeout(request))
+        except NoReply as error:
+            raise RequestFailed(str(error)) from None
+        except RpcError as error:
+            raise decode_error(error.text) from None
 
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""

@@ -16,8 +16,9 @@ from discovery.daemon.client_identities import ClientIdentityResolver
 from discovery.daemon.garbage_collection import collect_when_grown
 from discovery.model import methods
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address
+from discovery.model.identifiers import Address, join_child_address
 from discovery.model.methods import Method, Reply, Request
+from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
@@ -26,6 +27,8 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.tls import InvalidTls, Tls
 
 from .. import FEATURE
+from ..backup_schema import OPEN_VIEW, OpenViewReply, OpenViewRequest
+from ..backups.views import Views
 from ..control import ReplicaReport
 from ..schema import Range, RangeReplica, RangeTable
 from ..state import create_range_store
@@ -75,9 +78,11 @@ class ReplicaHost:
         )
         read = partial(self.call_main, methods.ACL_PERMISSIONS)
         self.identities = ClientIdentityResolver(settings.access, datacenter=settings.datacenter, read=read, wait=read)
+        self._views = Views(self._tasks)
         self._port = Port(
             self._replicas,
             self._schema.methods,
+            process_endpoints=self._views.endpoints,
             tls=self._tls,
             limits=settings.limits,
             is_server=lambda host: host in self._server_hosts,
@@ -106,7 +111,7 @@ class ReplicaHost:
             case ReportsWanted():
                 reports = [each.group.report() for each in self._replicas.values()]
                 reports += [ReplicaReport(id=each, lost=True) for each in self._damaged & self._assigned]
-                self._channel.send(Reports(reports, frozenset(self._runs)))
+                self._channel.send(Reports(reports, frozenset(self._runs), self._views.are_open))
             case Settings():
                 self._reconfigure(message)
             case Assignment():
@@ -191,6 +196,7 @@ class ReplicaHost:
         ending = self._tasks.spawn(self._wait_for_end(running.group))
         try:
             self._install(running.group)
+            running.group.add_endpoint(OPEN_VIEW, partial(self._open_view, running.group, own), rule=SERVERS_ONLY)
             running.start()
             self._replicas[row.id] = running
             log.info("replica started", extra=fields(replica=own.id, directory=directory))
@@ -204,6 +210,9 @@ class ReplicaHost:
         if is_due := is_recovery_due(self.table, own.id, running.group.replica.configuration):
             await asyncio.to_thread(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))
         return is_due
+
+    async def _open_view(self, group: RangeGroup, own: RangeReplica, request: OpenViewRequest) -> OpenViewReply:
+        return await self._views.open(group, join_child_address(self.servers[own.server], own.process), request)
 
     async def _wait_for_end(self, group: RangeGroup) -> None:
         own_id = group.replica_id

@@ -114,7 +114,7 @@ class ProcessManager:
                 watch.cancel()
 
     async def _reconcile(self, table: RangeTable) -> bool:
-        """Follow the table. Return whether this server has replicas or directories."""
+        """Follow the table. Return whether this server has replicas, directories or processes."""
         try:
             found = await asyncio.to_thread(self._directories.scan)
             await self._update_processes(table, found)
@@ -132,7 +132,7 @@ class ProcessManager:
                 setting="ranges.data_dir",
             )
             return True
-        return bool(found or self._list_own(table))
+        return bool(found or self._list_own(table) or self._processes)
 
     # --- Directories ---
 
@@ -188,7 +188,12 @@ class ProcessManager:
             for number, replicas in assigned.items():
                 self._assign(number, settings, Assignment(table, servers, frozenset(replicas)))
         for number in self._processes.keys() - assigned.keys():
-            _, task = self._processes.pop(number)
+            process, task = self._processes[number]
+            if (reply := await process.collect_reports()) and reply.has_views:
+                # A backup still reads the rows of a removed replica.
+                process.update(self._build_settings(), Assignment(table, self._map_servers(table), frozenset()))
+                continue
+            del self._processes[number]
             task.cancel()
             await asyncio.wait([task])
 

@@ -63,6 +63,8 @@ class Reports(msgspec.Struct, frozen=True, tag=True):
 
     replicas: list[ReplicaReport]
     in_use: frozenset[int]
+    has_views: bool
+    """Whether a backup still needs the process."""
 
 
 class Call(msgspec.Struct, frozen=True, tag=True):

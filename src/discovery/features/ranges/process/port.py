@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
@@ -22,6 +22,7 @@ from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
 
+from ..backup_schema import OPEN_VIEW
 from ..leader_schema import HAND_OVER
 from .calls import PROBE, bind_method, encode_error, split_method
 from .group import RunningReplica
@@ -36,14 +37,15 @@ Methods = Mapping[str, Method[Any, Any]]
 
 
 class _BoundMethods(Methods):
-    """Methods by the names that they have in calls: `Internal.Batch`, and each of `unbound` with the id of any range."""
+    """Methods by the names that they have in calls: each of `plain`, and each of `unbound` with the id of any range."""
 
-    def __init__(self, unbound: Methods) -> None:
+    def __init__(self, unbound: Methods, plain: Iterable[Method[Any, Any]]) -> None:
         self._unbound = unbound
+        self._plain: Methods = {method: method for method in plain}
 
     def __getitem__(self, name: str) -> Method[Any, Any]:
-        if name == BATCH:
-            return BATCH
+        if name in self._plain:
+            return self._plain[name]
         method, range_id = split_method(name)
         if range_id is None:
             raise KeyError(name)
@@ -59,7 +61,8 @@ class _BoundMethods(Methods):
 class Port:
     """Serves `replicas`, which are given by the ids of their ranges. `known_methods` has those that they may have, by name.
 
-    `is_server` tells whether there is a server at an IP address.
+    `is_server` tells whether there is a server at an IP address. `process_endpoints` has the handlers of the methods that
+    need no replica. Only servers may call those.
     """
 
     def __init__(
@@ -67,17 +70,19 @@ class Port:
         replicas: Mapping[int, RunningReplica],
         known_methods: Methods,
         *,
+        process_endpoints: Mapping[Method[Any, Any], Callable[[Any], object]],
         tls: Tls,
         limits: Limits,
         is_server: Callable[[str], bool],
     ) -> None:
         self._replicas = replicas
-        self._methods = {**known_methods, PROBE: PROBE, HAND_OVER: HAND_OVER}
+        self._methods = {**known_methods, PROBE: PROBE, HAND_OVER: HAND_OVER, OPEN_VIEW: OPEN_VIEW}
+        self._process_endpoints = process_endpoints
         self._tls = tls
         self._is_server = is_server
         self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)
         self._limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
-        bound, refusals = _BoundMethods(self._methods), RateLimitedLog(_log)
+        bound, refusals = _BoundMethods(self._methods, (BATCH, *process_endpoints)), RateLimitedLog(_log)
         self._rpc = RpcServer(BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server)
         self._listener = Listener(
             {
@@ -123,6 +128,10 @@ class Port:
 
     async def _execute(self, bound: Method[Any, Any], request: Any) -> object:
         try:
+            if handler := self._process_endpoints.get(bound):
+                if not self.is_called_by_server():
+                    refuse_caller(bound)
+                return handler(request)
             replica, method = self._select(bound, request)
             if self._limits.is_enabled and method is not PROBE:
                 await self._limits.admit(method, is_leader=replica.group.replica.is_leader)

@@ -14,6 +14,7 @@ from discovery.model import commands as c
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.query import QueryResult
+from discovery.model.records import Session
 from discovery.state.database import Database
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
 from discovery.state.snapshot import Releasable, Rows
@@ -76,6 +77,10 @@ class State(FeatureState):
     @property
     def size_limit(self) -> s.SetMaxSize:
         return s.SetMaxSize(self._owner.max_size, self._owner.is_full)
+
+    def list_ended_holders(self) -> list[Session]:
+        """Return the sessions that have ended, but whose locks remain because the keys are frozen."""
+        return list(self._owner.sessions.rows.values()) if self.status.phase == s.FROZEN else []
 
     def read_chunk(self, move_id: int, attempt: int, start: s.Cursor, max_keys: int = CHUNK_KEYS) -> s.Chunk | None:
         """Return the source's chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
