@@ -67,6 +67,11 @@ class RangeProcess:
             return await asyncio.wait_for(asyncio.shield(self._reports), _REPORT_SECONDS)
         return None
 
+    async def may_have_views(self) -> bool:
+        """Return whether a backup may still need the process. That includes one which runs, but replies too late."""
+        reports = await self.collect_reports()
+        return reports.has_views if reports else self._channel is not None
+
     def _create_sockets(self) -> None:
         """Create the pair for the next start. With one pair for all, connections would wait for a process that has ended."""
         receiver, self._sender = private_http.create_pair()

@@ -189,7 +189,7 @@ class ProcessManager:
                 self._assign(number, settings, Assignment(table, servers, frozenset(replicas)))
         for number in self._processes.keys() - assigned.keys():
             process, task = self._processes[number]
-            if (reply := await process.collect_reports()) and reply.has_views:
+            if await process.may_have_views():
                 # A backup still reads the rows of a removed replica.
                 process.update(self._build_settings(), Assignment(table, self._map_servers(table), frozenset()))
                 continue
