@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from discovery.cli.bulk_keys import KeyChange, write_changes
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.cli.errors import CommandError
@@ -49,10 +48,6 @@ class Saved(NamedTuple):
     last_index: int
 
 
-def connect(agent: Agent) -> Client:
-    return Client(Endpoint(agent.address, HTTP_PORT, authority=agent.address))
-
-
 def read_layout(cluster: RangeCluster) -> Any:
     """Return the settings of the prefixes, without their reported sizes, and the spans of the ranges."""
     listed = cluster.list_ranges()
@@ -70,8 +65,8 @@ def write_and_read_index(agent: Agent, key: str) -> int:
 
 def fill(agent: Agent) -> str:
     """Write keys inside and outside the ranges, of which one needs several chunks. Return the session of a lock."""
-    changes = [KeyChange(f"a/{number}", number, bytes(2000)) for number in range(300)]
-    list(write_changes(connect(agent), [*changes, *(KeyChange(key, 0, b"saved") for key in ("a0", "main"))]))
+    assert all(agent.put(f"a/{number}?flags={number}", bytes(100_000)) for number in range(6))
+    assert all(agent.put(key, b"saved") for key in ("a0", "main"))
     agent.http("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.1"})
     session: str = agent.http("PUT", "/v1/session/create", {"Node": "external", "NodeChecks": [], "Behavior": "delete"})["ID"]
     assert agent.http("PUT", f"/v1/kv/a/lock?acquire={session}") is True
@@ -103,7 +98,8 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
         last_index = write_and_read_index(server, "a/deleted")
         server.http("DELETE", "/v1/kv/a/deleted")
         earlier = len(list(directory.glob("*.snap")))
-        run_command(server, "range", "split", "a/200")
+        server.http("PUT", "/v1/operator/range/split/a/4")
+        until(lambda: read_layout(cluster)[1] == [("a/", "a/4"), ("a/4", "")], "the split", SETTLE_SECONDS)
         keys, layout = read_all(server), read_layout(cluster)
         run_command(server, "snapshot", "save", str(by_command))
         # The first new file may have been begun before the last write.
@@ -135,7 +131,7 @@ def check_that_bad_archives_are_refused(agent: Agent, archive: Path) -> None:
             )
         assert text in refusal.value.read()
     with pytest.raises(CommandError, match="the new servers have ranges"):
-        refuse_ranges(connect(agent))
+        refuse_ranges(Client(Endpoint(agent.address, HTTP_PORT, authority=agent.address)))
 
 
 def lose_range(cluster: RangeCluster, start: str) -> None:
@@ -168,14 +164,14 @@ def test_restores_replace_keys_and_ranges_and_raise_indexes(saved: Saved, tmp_pa
         assert read_all(server) == saved.keys
         assert len(json.loads(run_command(server, "kv", "export"))) == len(saved.keys)
         details = run_command(server, "snapshot", "inspect", "-kvdetails", "-kvdepth=1", str(saved.by_command))
-        assert {("a", "301"), ("main", "1")} <= {tuple(line.split()[:2]) for line in details.splitlines()}
+        assert {("a", "7"), ("main", "1")} <= {tuple(line.split()[:2]) for line in details.splitlines()}
         server.http("PUT", f"/v1/session/destroy/{saved.session}")
         until(lambda: server.status_of("GET", "/v1/kv/a/lock")[0] == 404, "the release of the restored lock")
         assert (earlier := write_and_read_index(server, "a/key")) > saved.last_index
 
         # In place of ranges of which one is lost, and with the loss of the leader.
         assert server.put("main", b"later")
-        lose_range(cluster, "a/200")
+        lose_range(cluster, "a/4")
         # The request waits for the lost range after it has replaced the main state.
         thread.submit(leader.http, "PUT", "/v1/snapshot", saved.by_command.read_bytes(), timeout=SETTLE_SECONDS)
         until(lambda: leader.get("main") == b"saved", "the replacement of the main state", SETTLE_SECONDS)

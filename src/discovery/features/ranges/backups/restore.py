@@ -9,6 +9,7 @@ Steps 3 and 4 need only the table, so any later leader finishes them.
 """
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -163,7 +164,7 @@ def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> 
     """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`."""
     table = replace(survey.table, ranges=tuple(row for row in survey.table.ranges if row.phase != STAGED))
     for prefix, span in ranges:
-        if (added := add_range(survey._replace(table=table), prefix)) is None:
+        if (added := add_range(dataclasses.replace(survey, table=table), prefix)) is None:
             raise InvalidRequest(
                 f'the snapshot has the ranged prefix "{prefix.prefix}", which needs {prefix.replicas} running servers that are '
                 'not drained: add servers, or restore only keys with "snapshot restore -only". Nothing was changed.'
