@@ -45,6 +45,14 @@ class RangeCluster(Cluster):
                 f"-hcl=ranges {{ {settings} }}",
             )
 
+    def start(self) -> "RangeCluster":
+        """Start all agents. With `STABLE_LEADERS`, the first election alone takes up to eight seconds."""
+        for agent in self.agents:
+            agent.start()
+        for agent in self.agents:
+            until(agent.leader, f"{agent.name} to know a leader", SETTLE_SECONDS)
+        return self
+
     def _find_running(self) -> Agent:
         return next(server for server in self.servers if server.process is not None)
 
@@ -114,6 +122,20 @@ def list_range_processes(server: Agent) -> list[psutil.Process]:
             if "discovery.features.ranges.process" in child.cmdline():
                 found.append(child)
     return found
+
+
+def kill_with_range_processes(server: Agent) -> None:
+    """Kill a server, and wait until its range processes no longer use their directories."""
+
+    def has_ended(process: psutil.Process) -> bool:
+        try:
+            return bool(process.status() == psutil.STATUS_ZOMBIE)
+        except psutil.NoSuchProcess:
+            return True
+
+    processes = list_range_processes(server)
+    server.kill()
+    until(lambda: all(map(has_ended, processes)), f"the range processes of {server.name} to end")
 
 
 def list_replica_directories(server: Agent) -> list[Path]:

@@ -1,6 +1,7 @@
 """What operators see of ranges: the commands, `doctor`, the metrics and SQL."""
 
 import json
+import socket
 from pathlib import Path
 
 import psycopg
@@ -24,6 +25,7 @@ def read_findings(agent: Agent) -> dict[str, str]:
 
 
 def check_sql(agent: Agent) -> None:
+    until(lambda: socket.create_connection((agent.address, SQL_PORT)), "the SQL port").close()
     with psycopg.connect(host=agent.address, port=SQL_PORT, user="test", dbname="discovery", autocommit=True) as connection:
         rows = connection.execute("SELECT prefix, end_key, keys, size, cardinality(replicas), healthy FROM ranges").fetchall()
         assert rows == [("é ?/", None, 1, 1000, 3, True)]
@@ -78,6 +80,7 @@ def test_mistakes_are_refused_with_advice(tmp_path: Path) -> None:
         "recover -id=3": "there is no range 3",
     }
     with run_agent(tmp_path, "only", "-dev") as agent:
+        until(lambda: agent.http("GET", "/v1/operator/range/list"), "the server to offer ranges")
         for arguments, error in mistakes.items():
             with pytest.raises(AssertionError, match=error):
                 run_command(agent, "range", *arguments.split())

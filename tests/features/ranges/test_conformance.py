@@ -1,6 +1,8 @@
 """Consul's recorded responses for keys, transactions and sessions, with all keys in a range.
 
-One difference is intended: a range releases a lock shortly after its session has ended, and not in the same command.
+Two differences are intended. A range releases a lock shortly after its session has ended, and not in the same command. And it
+counts its own indexes, so those of a session and of a key are in no fixed order.
+The long run adds the scenarios that are slow or need a fast machine.
 """
 
 from collections.abc import Iterator
@@ -14,8 +16,10 @@ from tests.conformance.scenario_files import Scenario, load_scenarios
 from tests.conformance.suite import check, judge
 
 from .cluster import STABLE_LEADERS, RangeCluster, run_ranges
+from .long_run import IS_LONG_RUN
 
 RUN = "qranged1"
+INDEX_MARGIN = 50
 TOPICS = ("kv_basic", "kv_errors", "kv_locks", "txn", "blocking", "session")
 """In the order of the tests. All use the same names of keys, and the last topic leaves a lock-delay."""
 
@@ -23,7 +27,9 @@ TOPICS = ("kv_basic", "kv_errors", "kv_locks", "txn", "blocking", "session")
 def is_selected(scenario: Scenario) -> bool:
     definition = scenario.definition
     has_keys = "/v1/kv/" in str(definition) or "/v1/txn" in str(definition)
-    return scenario.file.stem in TOPICS and has_keys and not (definition.get("slow") or definition.get("timed"))
+    if scenario.file.stem not in TOPICS or (scenario.file.stem == "blocking" and not has_keys):
+        return False
+    return IS_LONG_RUN or not (definition.get("slow") or definition.get("timed"))
 
 
 SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scenario: TOPICS.index(scenario.file.stem))
@@ -33,10 +39,21 @@ SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scena
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), flags=STABLE_LEADERS), f"{RUN}/") as cluster:
         # Other agents add a prefix to the texts of errors.
-        server = Server(cluster.leader().address, None)
-        # This list raises the index of the range above `server.start_index`.
-        server.get("/v1/kv/?keys")
-        yield server
+        yield Server(cluster.leader().address, None)
+
+
+def keep_range_index_ahead(server: Server) -> None:
+    """Write to the range until its index is above any that the main group reaches in one scenario."""
+
+    def write(key: str) -> int:
+        server.http.send("PUT", f"/v1/kv/{key}", b"")
+        index = server.get(f"/v1/kv/{key}")[0]["ModifyIndex"]
+        server.http.send("DELETE", f"/v1/kv/{key}")
+        return int(index)
+
+    wanted = write("probe") + INDEX_MARGIN
+    while write(f"{RUN}/probe") < wanted:
+        pass
 
 
 def wait_for_releases_before_reads(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,6 +73,7 @@ def wait_for_releases_before_reads(server: Server, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
 def test_responses_are_those_without_a_range(server: Server, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    keep_range_index_ahead(server)
     if "acquire=" in str(scenario.definition):
         wait_for_releases_before_reads(server, monkeypatch)
     failure = judge(scenario, check(server, scenario, RUN))

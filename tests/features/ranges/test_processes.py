@@ -29,7 +29,14 @@ from tests.cluster.raft_attacks import encode_hello
 from tests.cluster.test_tls_agents import SERVER_NAME, files
 from tests.transport.certificates import Authority
 
-from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, list_replica_directories, run_ranges
+from .cluster import (
+    SETTLE_SECONDS,
+    RangeCluster,
+    kill_with_range_processes,
+    list_range_processes,
+    list_replica_directories,
+    run_ranges,
+)
 
 PREFIX = "vault/"
 MANAGEMENT = "0c1f6a52-7c1d-4b39-a6e4-92d3c8b1f704"
@@ -96,6 +103,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
 
 @pytest.fixture
 def cluster(shared: SecureCluster) -> SecureCluster:
+    for agent in shared.agents:
+        agent.ready()
     shared.wait_until_healthy(PREFIX)
     return shared
 
@@ -193,7 +202,7 @@ def test_replica_without_its_log_is_replaced_under_a_new_id(cluster: SecureClust
     write(cluster.clients[0], "lost", b"copied")
     server = cluster.servers[-1]
     (directory,) = list_replica_directories(server)
-    server.kill()
+    kill_with_range_processes(server)
     shutil.rmtree(directory)
     logged = len(server.log())
     server.start()
@@ -224,9 +233,13 @@ def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureClust
 
 
 def test_process_requires_tls(cluster: SecureCluster) -> None:
-    with pytest.raises(NoLeader, match=r"range .* has no leader"):
-        cluster.call(None, methods.KVS_GET, KeyRequest(key=PREFIX + "key", token=MANAGEMENT))
-    until(lambda: count_in_logs(cluster, "connection without TLS, which is required"), "the reason in a log")
+    def is_refusal_logged() -> bool:
+        with pytest.raises(NoLeader, match=r"range .* has no leader"):
+            cluster.call(None, methods.KVS_GET, KeyRequest(key=PREFIX + "key", token=MANAGEMENT))
+        return count_in_logs(cluster, "connection without TLS, which is required") > 0
+
+    # Refusals are logged at a limited rate.
+    until(is_refusal_logged, "the reason in a log", SETTLE_SECONDS)
 
 
 def test_only_servers_may_call_internal_methods(cluster: SecureCluster) -> None:

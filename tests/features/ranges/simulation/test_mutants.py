@@ -2,6 +2,7 @@
 
 import pytest
 
+from ..long_run import only_in_long_run
 from .cluster import SimulatedCluster, SimulationFailed
 from .environment import Violation
 from .mutants import MUTANTS, Mutant
@@ -12,6 +13,12 @@ MAX_SEEDS = 500
 """Far more than a bug needs, because each change of the tested code changes all runs."""
 
 
+def test_planted_bugs_replace_existing_code() -> None:
+    for mutant in MUTANTS:
+        assert [name for owner, name in mutant.replaced if not hasattr(owner, name)] == []
+
+
+@only_in_long_run
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_simulation_of_ranges_finds_planted_bug(mutant: Mutant) -> None:
     with mutant.plant():
