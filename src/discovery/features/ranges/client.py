@@ -1,19 +1,28 @@
 """Routing at a client agent: it follows the range table, and sends a request for one range straight to that range.
 
-All other requests go to a server, which routes them. So does every request until the table has arrived.
+All other requests go to a server, which routes them. So does every request until the table has arrived, and while this agent
+cannot reach the leader of a range.
 """
 
 import asyncio
 import logging
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec.structs import replace
 
 from discovery.daemon.client_features import ClientContext
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.methods import Method
+from discovery.model.requests import QueryOptions
+from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
+from .process.calls import PROBE
 from .routing.key_router import AgentGroups, RangeRouter
 from .routing_schema import ROUTES, RoutesRequest
 from .schema import RangeTable
+from .spans import MAIN
 
 _log = logging.getLogger(__name__)
 
@@ -21,10 +30,56 @@ _RETRY_SECONDS: Final = 1.0
 _REFUSED_RETRY_SECONDS: Final = 30.0
 
 
+class _ClientGroups(AgentGroups):
+    """Groups of a client agent. Its `table` lacks the ranges that it cannot reach, so that their requests go to a server."""
+
+    def __init__(self, client: ClientContext) -> None:
+        super().__init__(lambda: self._complete, client.call_unmetered, client.dialer, client.members, client.options.datacenter)
+        self._complete = self._reachable = RangeTable()
+        self._unreachable: set[int] = set()
+        self._tasks = BackgroundTasks()
+
+    @property
+    def table(self) -> RangeTable:
+        return self._reachable
+
+    def set_table(self, table: RangeTable) -> None:
+        self._complete = table
+        self._reachable = replace(table, ranges=tuple(each for each in table.ranges if each.id not in self._unreachable))
+
+    async def close(self) -> None:
+        # Requests in progress continue at a server.
+        self.set_table(RangeTable())
+        await self._tasks.cancel_all()
+        await self.ranges.close()
+
+    async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
+        try:
+            return await super().call(group, method, request)
+        except NoLeader as error:
+            if group == MAIN:
+                raise
+            if group not in self._unreachable and self._complete.find_range(group):
+                _log.info("requests for a range pass through a server until its leader replies", extra=fields(error=error))
+                self._unreachable.add(group)
+                self.set_table(self._complete)
+                self._tasks.spawn(self._wait_for_leader(group))
+        return await super().call(MAIN, method, request)
+
+    async def _wait_for_leader(self, range_id: int) -> None:
+        while self._complete.find_range(range_id):
+            with suppress(DiscoveryError):
+                if await self.ranges.call(range_id, PROBE, QueryOptions()):
+                    _log.info("requests for a range go straight to its leader again", extra=fields(range=range_id))
+                    break
+            await asyncio.sleep(_RETRY_SECONDS)
+        self._unreachable.remove(range_id)
+        self.set_table(self._complete)
+
+
 async def run(client: ClientContext) -> None:
     options, call = client.options, client.call_unmetered
-    table, index = RangeTable(), 0
-    groups = AgentGroups(lambda: table, call, client.dialer, client.members, options.datacenter)
+    groups, index = _ClientGroups(client), 0
     router = RangeRouter(groups, options.performance.rpc_hold_timeout, lambda _, method, request: call(method, request))
     client.key_router = router
     try:
@@ -32,12 +87,14 @@ async def run(client: ClientContext) -> None:
             request = RoutesRequest(node=options.node_name, token=client.access.tokens.node_token, min_query_index=index)
             try:
                 reply = await call(ROUTES, request)
-                table, index = reply.table, reply.index
+                groups.set_table(reply.table)
+                index = reply.index
             except DiscoveryError as error:
                 # Without a leader the table cannot change, so it stays in use.
                 is_refused = error.status == 403
                 if is_refused:
-                    table, index = RangeTable(), 0
+                    groups.set_table(RangeTable())
+                    index = 0
                     _log.warning(
                         "requests for ranges pass through a server, because the agent token lacks node:write for this node",
                         extra=fields(error=error),
@@ -46,6 +103,4 @@ async def run(client: ClientContext) -> None:
     finally:
         if client.key_router is router:
             client.key_router = None
-        # Requests in progress continue at a server.
-        table = RangeTable()
-        await groups.ranges.close()
+        await groups.close()

@@ -56,7 +56,7 @@ class AgentGroups:
         if self.now() >= self._servers_expire_at:
             self._servers = addresses.map_servers(self._members(), self._datacenter)
             self._servers_expire_at = self.now() + _SERVER_LIST_SECONDS
-        return addresses.list_addresses(self.table.find_range(range_id), self._servers)
+        return addresses.list_addresses(self._get_table().find_range(range_id), self._servers)
 
     def now(self) -> float:
         return time.monotonic()

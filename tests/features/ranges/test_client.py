@@ -1,0 +1,73 @@
+"""The router of a client agent, with the range processes of `test_group_client` and a server that records its calls."""
+
+import asyncio
+from collections.abc import Iterable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from discovery.daemon.client_features import ClientContext
+from discovery.features.ranges import client
+from discovery.features.ranges.process import addresses
+from discovery.features.ranges.routing_schema import ROUTES, RoutesReply
+from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
+from discovery.features.ranges.spans import Span
+from discovery.model import methods
+from discovery.model.errors import OutcomeUnknown
+from discovery.model.methods import Method
+from discovery.model.server_members import Member
+from discovery.tasks import BackgroundTasks
+from discovery.transport.dialer import Dialer
+from tests.client.servers import until
+
+from .test_group_client import RANGE, WRITE, Rig, rig
+
+__all__ = ["rig"]
+
+TABLE = RangeTable(prefixes=(RangedPrefix(prefix="a"),), ranges=(Range(id=RANGE, prefix="a", span=Span("a", "b")),))
+
+
+class Agent:
+    """Implementation of `ClientContext`."""
+
+    def __init__(self) -> None:
+        self.options = SimpleNamespace(datacenter="dc1", node_name="c", performance=SimpleNamespace(rpc_hold_timeout=0))
+        self.access = SimpleNamespace(tokens=SimpleNamespace(node_token=""))
+        self.dialer = Dialer()
+        self.key_router: Any = None
+        self.forwarded: list[object] = []
+
+    def members(self) -> Iterable[Member]:
+        return ()
+
+    async def call_unmetered(self, method: Method[Any, Any], request: Any) -> object:
+        if method is ROUTES:
+            return await asyncio.Future() if request.min_query_index else RoutesReply(index=1, table=TABLE)
+        self.forwarded.append(request)
+        return True
+
+    async def wait_for_direct_route(self) -> None:
+        await until(lambda: self.key_router and self.key_router.takes(methods.KVS_APPLY, WRITE), "the route to the range")
+
+
+async def test_requests_pass_through_a_server_while_the_leader_is_unreachable(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "list_addresses", lambda row, _servers: rig.addresses if row else [])
+    agent, tasks, leader = Agent(), BackgroundTasks(), rig.elect(0)
+    take_over = rig.running.pop(0)
+    tasks.spawn(client.run(cast(ClientContext, agent)))
+    try:
+        await agent.wait_for_direct_route()
+        assert await agent.key_router.call(methods.KVS_APPLY, WRITE)
+        assert (agent.forwarded, leader.executed) == ([WRITE], [])
+        assert not agent.key_router.takes(methods.KVS_APPLY, WRITE)
+
+        rig.running[0] = take_over
+        await agent.wait_for_direct_route()
+        # A write that may have been executed must not be repeated at a server.
+        leader.before_reply = leader.listener.close
+        with pytest.raises(OutcomeUnknown):
+            await agent.key_router.call(methods.KVS_APPLY, WRITE)
+        assert (agent.forwarded, leader.executed) == ([WRITE], [WRITE])
+    finally:
+        await tasks.cancel_all()
