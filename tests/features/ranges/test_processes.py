@@ -1,4 +1,4 @@
-"""Range processes of real servers, which have mutual TLS and access control lists."""
+"""Range processes of real servers, which have mutual TLS and access control lists. The client agent uses auto_encrypt."""
 
 import asyncio
 import shutil
@@ -7,22 +7,29 @@ import ssl
 import uuid
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
+from discovery.features.history.records import SERVER_KEY_CHANGES, SERVER_KEY_VALUES
+from discovery.features.ranges import FEATURE
+from discovery.features.ranges.leader_schema import HAND_OVER
 from discovery.features.ranges.process.addresses import raft_id
+from discovery.features.ranges.process.calls import bind_method
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.routing_schema import RAISE_INDEX
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, join_child_address
 from discovery.model.methods import Method
-from discovery.model.records import DirEntry
-from discovery.model.requests import KeyRequest, KVSRequest
+from discovery.model.records import DirEntry, Node
+from discovery.model.requests import KeyRequest, KVSRequest, TxnNodeOp, TxnOp, TxnRequest
 from discovery.transport.connection_types import CHILD_PROCESS, RAFT, TLS
 from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.client import RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.cluster.raft_attacks import encode_hello
@@ -52,10 +59,12 @@ class SecureCluster(RangeCluster):
         self.server_pair, self.client_pair = self.authority.issue("server", SERVER_NAME), self.authority.issue("client")
         tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
         super().__init__(folder, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
-        for agent in self.agents:
-            pair = self.server_pair if agent in self.servers else self.client_pair
-            checks = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
-            agent.flags = (*agent.flags, f"-hcl=tls {{ internal_rpc {{ {files(self.authority, pair)} {checks} }} }}")
+        checks = "verify_outgoing = true verify_server_hostname = true"
+        for server in self.servers:
+            rpc = f"{files(self.authority, self.server_pair)} {checks} verify_incoming = true"
+            server.flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ allow_tls = true }}",)
+        rpc = f'ca_file = "{self.authority.file}" {checks}'
+        self.clients[0].flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ tls = true }}",)
 
     def call(self, pair: tuple[str, str] | None, method: Method[Any, Any], request: Any) -> Any:
         """Call the range without an agent. `pair` is a certificate and its key. None: without TLS."""
@@ -280,3 +289,65 @@ def test_reload_renews_the_certificate_of_the_process(cluster: SecureCluster) ->
     server.http("PUT", "/v1/agent/reload")
     until(lambda: read_certificate() == renewed, "the new certificate")
     assert list_range_processes(server) == processes
+
+
+def attack(
+    cluster: SecureCluster, address: Address, calls: list[tuple[Method[Any, Any], Any]], *, has_certificate: bool
+) -> list[str]:
+    """Return the reply or the error of each call, as a client agent or as a stranger who knows the authority."""
+    certificate, key = cluster.client_pair if has_certificate else ("", "")
+    options = TlsOptions(ca_file=cluster.authority.file, cert_file=certificate, key_file=key, verify_outgoing=True)
+
+    async def run() -> list[str]:
+        pool = RpcPool(Dialer(Tls(options)))
+        try:
+            replies = await asyncio.gather(
+                *(pool.call(address, *call, TIMEOUT_SECONDS) for call in calls), return_exceptions=True
+            )
+            return [f"{type(reply).__name__}: {reply}" for reply in replies]
+        finally:
+            await pool.close()
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_process", [False, True])
+def test_no_method_of_ranges_is_open_to_a_client_agent_or_a_stranger(cluster: SecureCluster, is_process: bool) -> None:
+    range_id = cluster.wait_until_healthy(PREFIX)["ID"]
+    attacked = {*FEATURE.methods, SERVER_KEY_CHANGES, SERVER_KEY_VALUES, *([HAND_OVER] if is_process else [])}
+    # No token permits a method for servers.
+    calls = [(each, {"Datacenter": "dc1", "Token": MANAGEMENT if each.servers_only else ""}) for each in sorted(attacked)]
+    if is_process:
+        calls = [(bind_method(method, range_id), request) for method, request in calls]
+    ports = [Address(f"{server.address}:{SERVER_PORT}") for server in cluster.servers]
+
+    def are_refused(address: Address) -> bool:
+        for (method, _), outcome in zip(calls, attack(cluster, address, calls, has_certificate=True), strict=True):
+            assert outcome.startswith(("RpcError", "NoReply")), (method, outcome)
+            assert PREFIX not in outcome
+            if "Permission denied" not in outcome and not (is_process and f"can't find method {method.split('@')[0]}" in outcome):
+                raise ValueError(f"{method}: {outcome}")
+        return True
+
+    for address in list_process_addresses(cluster) if is_process else ports:
+        until(partial(are_refused, address), "a refusal of each method")
+        assert all(each.startswith("NoReply") for each in attack(cluster, address, calls[:1], has_certificate=False))
+
+
+def test_range_refuses_operations_on_the_catalog(cluster: SecureCluster) -> None:
+    request = TxnRequest(token=MANAGEMENT, ops=[TxnOp(node=TxnNodeOp(verb="set", node=Node(node="n", address="192.0.2.1")))])
+    until(lambda: "only keys" in cluster.describe_call(cluster.client_pair, methods.TXN_APPLY, request), "the refusal")
+
+
+def test_client_agent_with_auto_encrypt_connects_to_the_range(cluster: SecureCluster) -> None:
+    (client,) = cluster.clients
+    assert client.process is not None
+    process = psutil.Process(client.process.pid)
+
+    def is_connected_after_write() -> bool:
+        client.put(PREFIX + "direct", b"")
+        leaders = list_range_processes(cluster.find_range_leader(PREFIX))
+        peers = {each.raddr for leader in leaders for each in leader.net_connections("tcp")}
+        return any(each.laddr in peers for each in process.net_connections("tcp"))
+
+    until(is_connected_after_write, "a connection to the range process", SETTLE_SECONDS)

@@ -12,6 +12,7 @@ from discovery.features.ranges.schema import SetMaxSize
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
+from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
 from discovery.server.access.call import SERVERS_ONLY
 
@@ -39,6 +40,9 @@ def install(group: RangeGroup) -> None:
 
 
 async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -> Any:
+    # The router refuses these too, but any agent can call a range without it.
+    if isinstance(command, c.Txn) and any(each.node or each.service or each.check for each in command.request.ops):
+        raise InvalidRequest("Invalid transaction: a range stores only keys. Send operations on the catalog to a server.")
     await group.replica.finish_entry()
     return await prepare_locks(link, command)
 
