@@ -29,7 +29,7 @@ from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, Unknown
 from .errors import NEWER_FORMAT_ADVICE
 from .extras import format_install_command
 from .methods import CORE_METHODS, INTERNAL_CHANGES, Method
-from .requests import selects_only_keys
+from .requests import get_followed_prefix, merge_changes
 from .snapshot_rows import CORE_SECTIONS
 
 START_BYTES: Final = 64
@@ -55,14 +55,18 @@ class SnapshotFormat(NamedTuple):
 class KeyRead(NamedTuple):
     """RPC method that reads keys, and that a server therefore passes on to the Raft groups that serve them.
 
-    `get_prefix` returns the prefix of the keys in a request, or None if the request is for the main group. With `merge`, each
-    group that has such keys gets the request, and `merge(request, replies)` is the reply. Without it, a group that will always
-    have all of them gets it, or else the main group. The feature's `rpc.py` adds the endpoint in `install_key_reads(group)`.
+    `get_prefix` returns the prefix of the keys in a request, or None if the request is for the main group. Each group that has
+    such keys gets the request, and `merge(request, replies)` is the reply if there are several. Without `merge`, the group of the
+    key `get_prefix(request)` gets it. The feature's `rpc.py` adds the endpoint in `install_key_reads(group)`.
+
+    `is_feed`: the method waits for the changes after an index. Unless its prefix lies within a ranged prefix, the main group gets
+    it. Several groups get it with `max_index`: none of them will have another change up to that index.
     """
 
     method: Method[Any, Any]
     get_prefix: Callable[[Any], str | None]
     merge: Callable[[Any, list[Any]], Any] | None = None
+    is_feed: bool = False
 
 
 class Feature(NamedTuple):
@@ -206,7 +210,7 @@ _CORE = Feature(
     "discovery",
     commands=CORE_COMMANDS,
     methods=CORE_METHODS,
-    key_reads=(KeyRead(INTERNAL_CHANGES, lambda request: request.key_prefix if selects_only_keys(request) else None),),
+    key_reads=(KeyRead(INTERNAL_CHANGES, get_followed_prefix, merge_changes, is_feed=True),),
     sections=CORE_SECTIONS,
     capabilities=(DELAYS,),
 )

@@ -211,21 +211,24 @@ class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
 
     If `min_query_index` is 0, the reply contains no changes, but the index to start from. `kinds` selects the kinds of objects
     (all if it is empty), `key_prefix` the keys, `node` and `service` the services and checks.
+    With `max_index`, later changes are left out, and the Raft group replies even if it serves only a part of the keys.
     """
 
     kinds: list[str] = always(new_list)
     key_prefix: str = always(str)
     node: str = always(str)
     service: str = always(str)
+    max_index: int = 0
 
 
 def selects_keys(request: ChangesRequest) -> bool:
     return not request.kinds or "key" in request.kinds
 
 
-def selects_only_keys(request: ChangesRequest) -> bool:
-    """Return whether a request has a key prefix and names nothing in the catalog. It follows its keys to any Raft group."""
-    return bool(request.key_prefix) and set(request.kinds) <= {"key"} and not request.node and not request.service
+def get_followed_prefix(request: ChangesRequest) -> str | None:
+    """Return the key prefix of a request that names nothing in the catalog. It follows its keys to any Raft group."""
+    has_only_keys = set(request.kinds) <= {"key"} and not request.node and not request.service
+    return request.key_prefix if request.key_prefix and has_only_keys else None
 
 
 class Change(Record, frozen=True, kw_only=True):
@@ -259,6 +262,15 @@ class ChangesReply(QueryMeta, frozen=True, kw_only=True):
     complete: bool = always(bool)
     former: list[Change] | None = None
     excluded: list[str] | None = None
+
+
+def merge_changes(request: ChangesRequest, replies: list[ChangesReply]) -> ChangesReply:
+    """Return the changes of keys in several Raft groups, as far as all of them have replied."""
+    index = min(request.max_index, *(reply.index for reply in replies))
+    changes = [change for reply in replies for change in reply.changes if change.kind == "key" and change.index <= index]
+    changes.sort(key=lambda change: change.index)
+    complete = all(reply.complete for reply in replies)
+    return msgspec.structs.replace(replies[0], index=index, changes=changes, complete=complete, excluded=None)
 
 
 class IndexedNodes(QueryMeta, frozen=True, kw_only=True):

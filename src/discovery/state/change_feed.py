@@ -183,7 +183,7 @@ class ChangeFeed:
         item_filter = _Filter(request)
         last_changes: dict[ItemKey, ChangeRecord] = {}
         for record in _take_after(index, reversed(self._records)):
-            if record.item not in last_changes and item_filter.matches(record):
+            if record.item not in last_changes and item_filter.matches(record) and not 0 < request.max_index < record.index:
                 last_changes[record.item] = record
         return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
 

@@ -45,6 +45,9 @@ class KeyOwner(Protocol):
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
         """Do what `KVStore.find_excluded` describes."""
 
+    def find_end(self, key: str) -> str:
+        """Do what `KVStore.find_end` describes."""
+
     def defers_release(self, key: str, session: Session) -> bool:
         """Return whether the lock of an ended session must remain for now. The owner then has to release it later."""
 
@@ -353,9 +356,13 @@ class KVStore:
     def find_excluded(self, prefix: str, *, can_move: bool = False) -> list[str]:
         """Return the prefixes whose keys a read under `prefix` lacks, because other stores serve them.
 
-        With `can_move`, raise `Moved` instead if one other store serves all keys under `prefix`, and always will.
+        With `can_move`, raise `Moved` instead if all keys under `prefix` are meant for other stores.
         """
         return [] if self.owner is None else self.owner.find_excluded(prefix, can_move=can_move)
+
+    def find_end(self, key: str) -> str:
+        """Return the lowest key after `key` that another store serves, or "". Raises `Moved` if one serves `key` itself."""
+        return "" if self.owner is None else self.owner.find_end(key)
 
     def _check_tree(self, prefix: str, is_part: bool) -> None:
         """Raise `Moved` unless the store serves all keys under `prefix`, or the caller wants only the part that it serves."""

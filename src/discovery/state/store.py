@@ -30,13 +30,13 @@ from discovery.model.requests import (
     RegisterRequest,
     TxnError,
     TxnOp,
+    get_followed_prefix,
     selects_keys,
-    selects_only_keys,
 )
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
+from .change_feed import BATCH_SIZE, ChangeBatch, ChangeFeed, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
 from .snapshot import InvalidSnapshot, Snapshot
@@ -320,7 +320,7 @@ class StateStore:
         Raises `Moved` if the request is for the keys of another store.
         """
         min_index, prefix = request.min_query_index, request.key_prefix
-        if selects_only_keys(request):
+        if get_followed_prefix(request) and not request.max_index:
             self.kv.find_excluded(prefix, can_move=True)
         if min_index > self.index or (min_index and selects_keys(request) and self.feed.has_transfer_after(min_index, prefix)):
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
@@ -330,7 +330,8 @@ class StateStore:
         last_index = found[-1].index if found else min_index or self.index
         changes = [to_change(record, self.kv, self.catalog) for record in found]
         # Without this advance, enough changes that do not match would end in a reset.
-        batch = ChangeBatch(changes, last_index if found else self.index, complete=complete)
+        has_more = len(found) >= BATCH_SIZE if request.max_index else bool(found)
+        batch = ChangeBatch(changes, last_index if has_more else self.index, complete=complete)
         return QueryResult(last_index, batch, watched_topics(request))
 
     def read_last_change(self, *, with_keys: bool) -> QueryResult[None]:

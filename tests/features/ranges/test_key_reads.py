@@ -3,9 +3,10 @@
 import json
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import count
+from itertools import chain, count, islice
 from typing import Any
 
 import psycopg
@@ -15,10 +16,11 @@ from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.features.history.test_recording import select, wait_for
 from tests.features.sql.agents import MANAGEMENT_TOKEN, SQL_PORT
 
-from .cluster import RangeCluster, run_ranges
+from .cluster import SETTLE_SECONDS, STABLE_LEADERS, RangeCluster, list_range_processes, run_command, run_ranges
 
 TOKENS = f'initial_management = "{MANAGEMENT_TOKEN}" default = "{MANAGEMENT_TOKEN}"'
 FLAGS = (
+    *STABLE_LEADERS,
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {TOKENS} }} }}',
     '-hcl=history { retention = "1d" kv_prefixes = ["recorded/"] }',
 )
@@ -61,6 +63,11 @@ def create_token(agent: Agent, name: str, rules: str) -> str:
     return str(agent.http("PUT", "/v1/acl/token", {"Policies": [{"Name": name}]})["SecretID"])
 
 
+def connect(agent: Agent) -> psycopg.Connection[Any]:
+    options = f"host={agent.address} port={SQL_PORT} user=test password={MANAGEMENT_TOKEN} dbname=discovery gssencmode=disable"
+    return psycopg.connect(options, autocommit=True)
+
+
 def test_stream_follows_its_key_group_and_names_what_it_lacks(cluster: RangeCluster) -> None:
     agent = cluster.clients[0]
     token = create_token(agent, "stream", 'key_prefix "stream/ranged/shown" { policy = "read" }')
@@ -88,10 +95,7 @@ def test_stream_follows_its_key_group_and_names_what_it_lacks(cluster: RangeClus
 
 def test_listen_and_history_continue_through_moves(cluster: RangeCluster) -> None:
     client, values = cluster.clients[0], list[tuple[bytes]]()
-    connect = partial(
-        psycopg.connect, host=client.address, port=SQL_PORT, user="test", password=MANAGEMENT_TOKEN, autocommit=True
-    )
-    with connect(dbname="discovery", gssencmode="disable") as connection:
+    with connect(client) as connection:
         connection.execute('LISTEN "kv:recorded/"')
 
         def receive() -> dict[str, Any]:
@@ -143,3 +147,73 @@ def test_search_and_locks_include_ranged_keys(cluster: RangeCluster) -> None:
     assert (search(""), search("limit=3"), search("prefix=ui/ranged/")) == ((keys, False), (keys[:3], True), (keys[1:3], False))
     assert list_locks("") == keys
     assert list_locks(f"token={token}") == search(f"token={token}")[0] == ["ui/a", "ui/ranged/a", "ui/z"]
+
+
+def test_readers_follow_a_prefix_over_several_ranges(cluster: RangeCluster) -> None:
+    client, prefix = cluster.clients[0], "recorded/split/"
+    token = create_token(client, "split", f'key_prefix "{prefix}z/" {{ policy = "read" }}')
+    cluster.create(prefix, Depth=1)
+    with (
+        connect(client) as connection,
+        open_stream(client, f"prefix={prefix}") as events,
+    ):
+        connection.execute(f'LISTEN "kv:{prefix}"')
+        assert summarize(events) == ("ready", None)
+        run_command(client, "range", "split", f"{prefix}m/")
+        assert summarize(events) == ("reset", None)
+        until(lambda: sum(row["Prefix"] == prefix for row in cluster.list_ranges()["Ranges"]) == 2, "the split", SETTLE_SECONDS)
+        cluster.wait_until_healthy(prefix)
+
+        def write(key: str, value: bytes = b"1") -> bool:
+            """Write a key, also while the leaders of the ranges are being spread over the servers."""
+            return until(partial(client.put, key, value), f"a write of {key}")
+
+        def receive() -> Iterator[str]:
+            while notifications := list(connection.notifies(timeout=TIMEOUT_SECONDS, stop_after=1)):
+                yield from (json.loads(each.payload).get("Key", "reset") for each in notifications)
+
+        notified, streamed = receive(), (data.get("Key", name) for name, data in events)
+        assert next(notified) == "reset"
+        # Both ranges of a split cause a reset. None follows the first change of a key.
+        for reader in (notified, streamed):
+            for number in count():
+                write(f"{prefix}a/marker", b"%d" % number)
+                if next(reader) != "reset":
+                    break
+        # One range has many more changes, so the indexes of the other one lag behind.
+        keys = [f"{prefix}{'a' if number % 8 else 'z'}/{number}" for number in range(40)]
+        with ThreadPoolExecutor(4) as pool:
+            assert all(pool.map(write, keys))
+        for reader in (notified, streamed):
+            assert sorted(islice((key for key in reader if "marker" not in key), len(keys))) == sorted(keys)
+
+        write(f"{prefix}z/0", b"2")
+        assert connection.execute(f"SELECT count(*) FROM kv WHERE key LIKE '{prefix}%' AND value = '1'").fetchone() == (39,)
+        with pytest.raises(psycopg.errors.FeatureNotSupported):
+            connection.execute(f"DELETE FROM kv WHERE key LIKE '{prefix}%'")
+
+    for agent in cluster.agents:
+        wait_for(agent, f"count(DISTINCT key) FROM kv WHERE key LIKE '{prefix}%'", [(len(keys) + 1,)])
+        wait_for(agent, f"value FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 1", [(b"2",)])
+        assert not select(agent, f"key FROM kv WHERE key LIKE '{prefix}%' AND action = 'deleted'")
+
+    def list_recent(query: str) -> set[str]:
+        changes = client.http("GET", f"/v1/internal/ui/changes?{query}")["Changes"]
+        return {change["Key"] for change in changes if change.get("Key", "").startswith(prefix)}
+
+    readable = {key for key in keys if "/z/" in key}
+    until(lambda: list_recent("") == {*keys, f"{prefix}a/marker"}, "the changes of both ranges")
+    until(lambda: list_recent(f"token={token}") == readable, "the changes that the token may read")
+    with open_stream(client, f"prefix={prefix}&token={token}") as events:
+        assert summarize(events) == ("ready", None)
+        write(f"{prefix}a/hidden")
+        write(f"{prefix}z/shown")
+        assert summarize(events) == ("key", f"{prefix}z/shown")
+
+    with ExitStack() as stack:
+        for process in chain.from_iterable(map(list_range_processes, cluster.servers)):
+            process.suspend()
+            stack.callback(process.resume)
+        path = f"/v1/internal/ui/changes?token={token}"
+        assert until(lambda: client.http("GET", path), "the changes")["UnavailablePrefixes"] == [prefix]
+    cluster.wait_until_healthy(prefix)

@@ -22,6 +22,7 @@ from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry
+from discovery.state.change_feed import BATCH_SIZE
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
 from tests.features.ranges.test_state import Group, Transfer
@@ -48,13 +49,14 @@ class Groups:
         self.errors: dict[int, DiscoveryError] = {}
         self.has_leaders = True
         self.on_pause: Callable[[], object] = lambda: None
+        self.before_call: Callable[[Method[Any, Any]], object] = lambda _method: None
         self.groups = {MAIN: Group(lambda: StateStore(SCHEMA))}
         for key in KEYS:
             self.groups[MAIN].set(key, key.encode())
         for group, span in SPANS.items():
             self.groups[group] = Group(lambda: create_range_store(SCHEMA))
             self.begin(s.Move(id=group, source=MAIN, target=group, prefix=span.start[:2], span=span)).finish()
-        self.execute = Router(self, HOLD_SECONDS).execute
+        self.execute = Router(self, HOLD_SECONDS, key_reads=SCHEMA.key_reads).execute
 
     def begin(self, move: s.Move) -> Transfer:
         return Transfer(self.groups[move.source], self.groups[move.target], move)
@@ -71,6 +73,7 @@ class Groups:
 
     async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
         self.calls.append((group, method, request))
+        self.before_call(method)
         outcome = self.errors.get(group) or self._execute(self.groups[group], method, request)
         if isinstance(outcome, DiscoveryError):
             raise outcome
@@ -94,6 +97,9 @@ class Groups:
             case rs.PART_KEYS:
                 keys = parts.list_keys(store, request)
                 return r.IndexedKeyList(index=keys.index, keys=join_chunks(keys.value))
+            case methods.INTERNAL_CHANGES:
+                batch = store.changes(request).value
+                return r.ChangesReply(index=batch.index, changes=batch.changes, complete=batch.complete)
             case rs.RAISE_INDEX:
                 return group.apply(s.RaiseIndex(request.index))
         return group.apply(s.DeletePart(request.prefix, request.expected))
@@ -194,7 +200,7 @@ async def test_range_without_leader_affects_only_its_keys_and_is_named() -> None
     assert groups.time == 0
     for method, request in ((methods.KVS_APPLY, write("set", "t/z")), (methods.KVS_LIST, r.KeyRequest(key="t"))):
         groups.time = 0
-        with pytest.raises(NoLeader, match='range 3 with the keys from "t/m/" to "t0"'):
+        with pytest.raises(NoLeader, match="range 3 is unavailable"):
             await groups.execute(method, request)
         assert HOLD_SECONDS <= groups.time < HOLD_SECONDS + 1
 
@@ -247,3 +253,67 @@ def test_transaction_must_stay_within_a_key_group(operations: list[r.TxnOp], exp
     for table in (TABLE, replace(TABLE, ranges=())):
         with pytest.raises(InvalidRequest, match=expected):
             Routes(table).find_group(methods.TXN_APPLY, request)
+
+
+async def read_changes(groups: Groups, index: int) -> r.ChangesReply:
+    request = r.ChangesRequest(key_prefix="t/", min_query_index=index, max_query_time=1)
+    reply: r.ChangesReply = await groups.execute(methods.INTERNAL_CHANGES, request)
+    return reply
+
+
+async def test_changes_of_several_ranges_arrive_once_under_one_index() -> None:
+    groups, written, received = Groups(), list[str](), list[str]()
+
+    def write_key(group: int) -> None:
+        written.append(f"{SPANS[group].start}b/{len(written)}")
+        groups.groups[group].set(written[-1], b"")
+
+    index = (await read_changes(groups, 0)).index
+    for group in (*[2] * (BATCH_SIZE + 50), 3):
+        write_key(group)
+    # Writes also arrive between the rounds of a request.
+    groups.before_call = lambda _: write_key(2 if len(written) % 3 else 3)
+    for number in range(6):
+        if number == 4:
+            groups.before_call = lambda _: None
+        reply = await read_changes(groups, index)
+        assert reply.complete
+        assert all(index < change.index <= reply.index for change in reply.changes)
+        index, received = reply.index, [*received, *(change.key for change in reply.changes)]
+    assert sorted(received) == sorted(written)
+    assert MAIN not in {group for group, _, _ in groups.calls}
+
+
+async def test_key_that_never_stops_changing_is_reported() -> None:
+    groups = Groups()
+    index = (await read_changes(groups, 0)).index
+    groups.before_call = lambda _: groups.groups[2].set("t/a/1", b"%d" % len(groups.calls))
+    assert [change.key for change in (await read_changes(groups, index)).changes] == ["t/a/1"]
+
+
+async def test_split_during_a_request_for_changes_loses_none_after_the_reset() -> None:
+    groups, span = Groups(), Span("t/x/", "t0")
+    groups.groups[4] = Group(lambda: create_range_store(SCHEMA))
+
+    def split(method: Method[Any, Any]) -> None:
+        if method is rs.RAISE_INDEX and groups.table is TABLE:
+            groups.begin(s.Move(id=9, source=3, target=4, prefix="t/", span=span)).finish()
+            rows = (s.Range(id=3, prefix="t/", span=Span("t/m/", span.start)), s.Range(id=4, prefix="t/", span=span))
+            groups.table = replace(TABLE, ranges=(*TABLE.ranges[:2], *rows))
+
+    index = (await read_changes(groups, 0)).index
+    for number in range(50):
+        groups.groups[2].set("t/a/1", b"%d" % number)
+    groups.before_call = split
+    reset = await read_changes(groups, index)
+    assert not reset.complete
+    groups.groups[4].set("t/z", b"after")
+    assert [change.key for change in (await read_changes(groups, reset.index)).changes] == ["t/z"]
+
+
+async def test_error_of_a_range_names_no_key() -> None:
+    groups = Groups()
+    groups.errors[3] = NoLeader()
+    with pytest.raises(NoLeader, match="range 3") as caught:
+        await groups.execute(methods.KVS_LIST_KEYS, r.KeyListRequest(prefix=""))
+    assert "t/" not in str(caught.value)

@@ -7,10 +7,9 @@ from discovery.model.feature import Feature, KeyRead
 
 from . import records, schema
 
-_KEY_METHODS: Final = (
-    records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES, records.SERVER_KEY_CHANGES, records.SERVER_KEY_VALUES,
-)  # fmt: skip
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_METHODS, schema.HISTORY_READ)
+_KEY_FEEDS: Final = (records.HISTORY_KEY_CHANGES, records.SERVER_KEY_CHANGES)
+_KEY_LISTS: Final = (records.HISTORY_KEY_VALUES, records.SERVER_KEY_VALUES)
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ)
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -23,6 +22,9 @@ FEATURE: Final = Feature(
         "kv rollback": "Restores an earlier value of a key",
     },
     methods=_METHODS,
-    key_reads=tuple(KeyRead(method, records.get_part) for method in _KEY_METHODS),
+    key_reads=(
+        *(KeyRead(method, records.get_part, records.merge_key_changes, is_feed=True) for method in _KEY_FEEDS),
+        *(KeyRead(method, records.get_page_start) for method in _KEY_LISTS),
+    ),
     capabilities=(Capability("history", methods=_METHODS, disposable=True),),
 )

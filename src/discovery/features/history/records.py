@@ -138,11 +138,13 @@ class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
 class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
     """Query that waits up to `max_query_time` for changes after `min_query_index` below `prefixes`.
 
-    `is_part`: there is one prefix, and the Raft group that serves it shall reply. Otherwise the main group does.
+    `is_part`: there is one prefix, and the Raft groups that serve it shall reply. Otherwise the main group does.
+    With `max_index`, a group replies even if it serves only a part of the keys (`KeyRead`).
     """
 
     prefixes: list[str] = always(new_list)
     is_part: bool = False
+    max_index: int = 0
 
 
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
@@ -183,7 +185,22 @@ SERVER_KEY_VALUES: Final = Method("History.ServerKeyValues", KeyValuesRequest, K
 """By these two, the recorder of a server, which needs no token, reads the keys of other Raft groups."""
 
 
-def get_part(request: KeyChangesRequest | KeyValuesRequest) -> str | None:
+def get_part(request: KeyChangesRequest) -> str | None:
     """Return the prefix of a request with `is_part`, else None."""
-    prefixes = request.prefixes if isinstance(request, KeyChangesRequest) else [request.prefix]
-    return prefixes[0] if request.is_part and prefixes else None
+    return request.prefixes[0] if request.is_part and request.prefixes else None
+
+
+def get_page_start(request: KeyValuesRequest) -> str | None:
+    """Return the lowest key that a request with `is_part` asks for, else None."""
+    return max(request.prefix, request.start) if request.is_part else None
+
+
+def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
+    """Return the changes of several Raft groups. Rows after the index come again, and the writer then skips them."""
+    return KeyChanges(
+        index=min(request.max_index, *(reply.index for reply in replies)),
+        loss=next((reply.loss for reply in replies if reply.loss), ""),
+        has_more=any(reply.has_more for reply in replies),
+        has_skipped=any(reply.has_skipped for reply in replies),
+        rows=sorted((row for reply in replies for row in reply.rows), key=lambda row: (row.time, row.state_index)),
+    )

@@ -29,6 +29,11 @@ FEATURE: Final = Feature(
     key_reads=(
         KeyRead(schema.KVS_SEARCH, lambda request: request.prefix, schema.merge_matches),
         KeyRead(schema.KVS_LOCKS, lambda _request: "", schema.merge_locks),
+        KeyRead(
+            schema.INTERNAL_RECENT_CHANGES,
+            lambda request: request.key_prefix if request.is_part else None,
+            schema.merge_recent_changes,
+        ),
     ),
     capabilities=(schema.UI,),
 )

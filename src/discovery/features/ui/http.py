@@ -56,10 +56,11 @@ class NodeHealthList(Record, frozen=True):
 
 
 class RecentChangeList(Record, frozen=True):
-    """Changes, newest first."""
+    """Changes, newest first. Those of the keys under `unavailable_prefixes` are missing."""
 
     index: int
     changes: list[ui.RecentChange]
+    unavailable_prefixes: list[str] | None = None
 
 
 class KeyMatchList(Record, frozen=True):
@@ -104,7 +105,7 @@ async def list_changes(context: RequestContext) -> Reply:
     since, limit = _parse_number(context, "since", 0), _parse_limit(context)
     request = ui.RecentChangesRequest(since=since, limit=limit, **parse_change_filters(context), **context.query_options())
     reply = await context.call(INTERNAL_RECENT_CHANGES, request)
-    return await context.query_reply(RecentChangeList(reply.index, reply.changes), reply)
+    return await context.query_reply(RecentChangeList(reply.index, reply.changes, reply.unavailable or None), reply)
 
 
 @documented("Searches the names and values of keys.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)

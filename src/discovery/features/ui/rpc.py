@@ -21,7 +21,6 @@ def install(server: ServerContext) -> None:
     # The handlers filter their results themselves, before they count them.
     server.add_endpoint(schema.INTERNAL_SERVICE_HEALTH, reader.list_services, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=Rule(), allow_stale=True)
-    server.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_WRITE_ACCESS, reader.read_write_access, rule=SELF_CHECKED, allow_stale=True)
     install_key_reads(server)
     if server.agent_options.ui:
@@ -30,6 +29,7 @@ def install(server: ServerContext) -> None:
 
 def install_key_reads(group: GroupContext) -> None:
     reader = UiReader(group)
+    group.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=Rule(), allow_stale=True)
     group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
     group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
 

@@ -1,5 +1,6 @@
 """Requests and replies of the reads for the web interface. Consul does not have them. Times are in the format of RFC 3339."""
 
+import heapq
 from typing import Final
 
 from msgspec.structs import replace
@@ -64,10 +65,14 @@ class HealthRows(QueryMeta, frozen=True, kw_only=True):
 
 
 class RecentChangesRequest(ChangesRequest, frozen=True, kw_only=True):
-    """Query for the latest changes after the index `since`."""
+    """Query for the latest changes after the index `since`.
+
+    `is_part`: the Raft groups with keys under `key_prefix` shall reply, each with its own changes only.
+    """
 
     since: int = 0
     limit: int = MAX_RESULTS
+    is_part: bool = False
 
 
 class RecentChange(Record, frozen=True, kw_only=True):
@@ -89,7 +94,17 @@ class RecentChange(Record, frozen=True, kw_only=True):
 
 
 class RecentChanges(QueryMeta, frozen=True, kw_only=True):
+    """Changes, newest first. Those under the prefixes in `unavailable` are missing, because a range has not replied."""
+
     changes: list[RecentChange] = always(new_list)
+    unavailable: list[str] = always(new_list)
+
+
+def merge_recent_changes(request: RecentChangesRequest, replies: list[RecentChanges]) -> RecentChanges:
+    """Return the latest changes of several Raft groups by their times, with the index of the first group."""
+    changes = heapq.merge(*(reply.changes for reply in replies), key=lambda change: change.time, reverse=True)
+    unavailable = [prefix for reply in replies for prefix in reply.unavailable]
+    return replace(replies[0], changes=list(changes)[: min(request.limit, MAX_RESULTS)], unavailable=unavailable)
 
 
 class KeySearchRequest(QueryOptions, frozen=True, kw_only=True):

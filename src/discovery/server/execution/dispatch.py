@@ -178,6 +178,8 @@ class Dispatcher:
         async def run_unwatched(method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
             return WatchedReply(await run(method, request))
 
+        if method not in self.endpoints:
+            await self._load_method(method)
         if self._guard is not None and self._replica.known_leader and not getattr(request, "allow_stale", False):
             # The leader may know of a token that was just created or revoked.
             await self.confirm_consistency()

@@ -24,7 +24,6 @@ _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
 """Time in which transitions are collected for one transaction."""
 _RETRY_SECONDS: Final = 5.0
-_SPREAD_ADVICE: Final = "history cannot record a prefix with several key groups; name single key groups in history.kv_prefixes"
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
 
@@ -116,13 +115,10 @@ class Followers:
                     await self._submit(partial(self._writer.forget_part, part), 0)
 
     async def _follow_part(self, part: str, position: Position | None) -> None:
-        """Record the keys under a prefix that another Raft group serves. Its failure must not stop the rest of the history."""
+        """Record the keys under a prefix that other Raft groups serve. Their failure must not stop the rest of the history."""
         while True:
             try:
-                async for excluded, reached in self._read_keys(position, part):
-                    if excluded:
-                        _log.warning(_SPREAD_ADVICE, extra=fields(prefix=part))
-                        return
+                async for _, reached in self._read_keys(position, part):
                     position = reached
             except DiscoveryError as error:
                 if is_refusal(error):

@@ -100,9 +100,10 @@ class ChangeSource:
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         store, after, prefixes = self._store, request.min_query_index, tuple(request.prefixes)
         deadline = time.monotonic() + self._limit_wait(request.max_query_time)
+        can_move = request.is_part and not request.max_index
         await self._server.replica.finish_entry()
         while True:
-            excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=request.is_part)})
+            excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=can_move)})
             if any(store.feed.has_transfer_after(after, prefix) for prefix in prefixes):
                 return r.KeyChanges(index=store.index, loss=r.Reason.KEYS_MOVED.value, excluded=excluded)
             if loss := self._find_loss(after, is_complete=store.feed.is_complete_after(after)):
@@ -133,15 +134,18 @@ class ChangeSource:
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
         kv, rows, size = self._store.kv, list[r.KeyRow](), 0
-        excluded = kv.find_excluded(request.prefix, can_move=request.is_part)
-        key = kv.ordered.first_key_from(max(request.prefix, request.start))
-        while key is not None and key.startswith(request.prefix):
+        start = max(request.prefix, request.start)
+        # The page of a part ends where another Raft group serves the keys.
+        excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
+        key = kv.ordered.first_key_from(start)
+        while key is not None and key.startswith(request.prefix) and not (end and key >= end):
             if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
                 return r.KeyValues(index=self._store.index, rows=rows, next_key=key, excluded=excluded)
             rows.append(_describe_key(kv.rows[key], r.FOUND))
             size += len(rows[-1].value or b"")
             key = kv.ordered.first_key_from(key + "\0")
-        return r.KeyValues(index=self._store.index, rows=rows, excluded=excluded)
+        next_key = end if end.startswith(request.prefix) else ""
+        return r.KeyValues(index=self._store.index, rows=rows, next_key=next_key, excluded=excluded)
 
     def _find_loss(self, after: int, *, is_complete: bool) -> str:
         if not self._store.feed.started_at <= after <= self._store.index:

@@ -63,19 +63,16 @@ class Routes:
     def find_reader(self, read: KeyRead, request: Any) -> int | None:
         """Return the group that executes a request for a `KeyRead`. None: each of `find_owners` does."""
         prefix = read.get_prefix(request)
-        if prefix is None:
+        if prefix is None or (read.is_feed and not self.table.find_prefix(prefix)):
             return MAIN
-        if read.merge is not None:
-            owners = self.find_owners(prefix)
-            return next(iter(owners)) if len(owners) == 1 else None
-        ranged = self.table.find_prefix(prefix)
-        return self.find_owner(prefix) if ranged and is_within_key_group(ranged.prefix, ranged.depth, prefix) else MAIN
+        if read.merge is None:
+            return self.find_owner(prefix)
+        owners = self.find_owners(prefix)
+        return next(iter(owners)) if len(owners) == 1 else None
 
     def describe(self, group: int) -> str:
-        """Return the name of a group for error messages."""
-        if group == MAIN:
-            return "the main group"
-        return f"range {group}" + "".join(f" with the keys {span}" for span, owner in self._ranges if owner == group)
+        """Return the name of a group for error messages. It has no boundary, which is a key that the caller may not know."""
+        return "the main group" if group == MAIN else f"range {group}"
 
     def _find_group_of_transaction(self, operations: Sequence[TxnOp]) -> int:
         """Decide by the prefixes alone whether to refuse, so that no split or move breaks an application."""

@@ -10,6 +10,8 @@ Each group counts its own indexes, so a list over several groups takes two round
 
 Every change that the result lacks thus has a higher index than the result. A stale read may fail to raise a counter, or read at a
 replica that is behind. Its index is then the lowest counter at which it has read.
+
+The changes under a prefix are followed in the same way, so that their reader needs only one index for all ranges.
 """
 
 from bisect import bisect_left
@@ -104,7 +106,7 @@ class Router:
 
         async def attempt(routes: Routes, request: Any) -> Any:
             group = self.find_group(routes, method, request)
-            if group is None and (read := self._key_reads.get(method)) and read.merge:
+            if group is None and (read := self._key_reads.get(method)) and read.merge and not read.is_feed:
                 owners = routes.find_owners(read.get_prefix(request) or "")
                 return read.merge(request, list((await self._call_all(routes, method, dict.fromkeys(owners, request))).values()))
             if group is None:
@@ -119,7 +121,8 @@ class Router:
     async def _execute_divided(self, method: Method[Any, Any], request: Any) -> Any:
         if method == methods.KVS_APPLY:
             return await self._delete_tree(request.dir_ent.key)
-        return await self._repeat(lambda routes, request: self._list(routes, method, request), request)
+        read = self._follow if method in self._key_reads else self._list
+        return await self._repeat(lambda routes, request: read(routes, method, request), request)
 
     async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
         """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
@@ -166,6 +169,12 @@ class Router:
                 return reply
             # A stale read has not raised a counter. Without a wait, its client would repeat it at once, again and again.
             wait_ns = min(wait_ns or _STALE_WAIT_NS, _STALE_WAIT_NS)
+        return await self._read(routes, method, parts, await self._wait_for_change(routes, parts, indexes, wait_ns))
+
+    async def _wait_for_change(
+        self, routes: Routes, parts: Mapping[int, s.PartRequest], indexes: Mapping[int, s.PartIndex], wait_ns: int
+    ) -> dict[int, s.PartIndex]:
+        """Wait until a group has a change after `indexes`, and return the new ones."""
         # Each group waits for its own next change, because the index of the client may be above its counter.
         await self._groups.call_first(
             [
@@ -173,7 +182,7 @@ class Router:
                 for group, part in parts.items()
             ]
         )
-        return await self._read(routes, method, parts, await self._call_all(routes, s.PART_INDEX, parts))
+        return await self._call_all(routes, s.PART_INDEX, parts)
 
     async def _read(
         self, routes: Routes, method: Method[Any, Any], parts: Mapping[int, s.PartRequest], indexes: Mapping[int, s.PartIndex]
@@ -205,6 +214,28 @@ class Router:
                 # To repeat this write does no harm, so a read need not fail because its outcome is unknown.
                 raise _NotExecuted(f"{routes.describe(group)} did not raise its index: {outcome}")
 
+    # --- Changes ---
+
+    async def _follow(self, routes: Routes, method: Method[Any, Any], request: Any) -> Any:
+        """Execute a `KeyRead` with `is_feed` at the leaders of several groups."""
+        read = self._key_reads[method]
+        prefix = read.get_prefix(request)
+        assert prefix is not None
+        assert read.merge is not None
+        common = s.PartRequest(prefix=prefix, require_consistent=request.require_consistent)
+        parts = {group: replace(common, expected=owned) for group, owned in routes.find_owners(prefix).items()}
+        indexes = await self._call_all(routes, s.PART_INDEX, parts)
+        if max(each.index for each in indexes.values()) <= request.min_query_index:
+            indexes = await self._wait_for_change(routes, parts, indexes, request.max_query_time)
+        # The index of the last change would not do: a group may have dropped its changes up to a later one.
+        index = max(each.counter for each in indexes.values())
+        if any(each.counter < index for each in indexes.values()):
+            await self._raise_counters(routes, indexes, index, is_optional=False)
+            # Keys that have moved meanwhile would be in a group whose counter was not raised.
+            await self._call_all(routes, s.PART_INDEX, parts)
+        request = replace(request, max_index=index, max_query_time=1, allow_stale=False)
+        return read.merge(request, list((await self._call_all(routes, method, dict.fromkeys(parts, request))).values()))
+
     # --- Deletion of a tree ---
 
     async def _delete_tree(self, prefix: str) -> bool:
@@ -225,7 +256,11 @@ class Router:
         except DiscoveryError as error:
             if not done:
                 raise
-            remaining = ", ".join(map(self.routes.describe, _list_remaining(self.routes, prefix, done)))
+            # The token may write all keys under the prefix, so it may know the boundaries there.
+            remaining = ", ".join(
+                self.routes.describe(group) + ("" if group == MAIN else f" with the keys {owned.spans[0]}")
+                for group, owned in _list_remaining(self.routes, prefix, done).items()
+            )
             # Agents repeat a request whose error has the text of `NoLeader`.
             cause = error.reason if isinstance(error, NoLeader) else error.text
             raise RequestFailed(

@@ -4,7 +4,7 @@ import weakref
 from typing import Final
 
 from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
-from discovery.features.ranges.spans import Ownership, Span, is_within_key_group
+from discovery.features.ranges.spans import Ownership, Span
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
@@ -75,7 +75,7 @@ class Owner:
         """Raise `Moved` if a key, or any key with this prefix, is frozen."""
         span = self._outgoing
         if span is not None and self.status.phase == FROZEN and (span.under(key) if is_tree else key in span):
-            raise Moved(f"the keys {span} are moving to another Raft group, try again")
+            raise Moved(f'{"keys under" if is_tree else "the key"} "{key}" will move to another Raft group, try again')
 
     # --- KeyOwner -----------------------------------------------------------------------------------------------------
 
@@ -99,11 +99,15 @@ class Owner:
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
         """Return the ranged prefixes of which the main group lacks keys under `prefix`. Raises `Moved`."""
         ranged = self._table.get().prefixes
-        is_in_key_group = any(is_within_key_group(each.prefix, each.depth, prefix) for each in ranged)
-        if can_move and (is_in_key_group or not self.ownership.is_main):
+        if can_move and (self._table.get().find_prefix(prefix) or not self.ownership.is_main):
             self.check_read(prefix, is_tree=True)
         lacking = self.ownership.under(prefix)
         return sorted(each.prefix for each in ranged if not lacking.owns_tree(each.prefix))
+
+    def find_end(self, key: str) -> str:
+        """Return the next boundary after a key that the group owns. Raises `Moved`."""
+        self.check_read(key, is_tree=False)
+        return min((each for span in self.ownership.spans for each in (span.start, span.end) if each > key), default="")
 
     def defers_release(self, key: str, session: Session) -> bool:
         if self._outgoing is None or self.status.phase != FROZEN or key not in self._outgoing:

@@ -12,6 +12,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
+from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.server.context import GroupContext
@@ -28,6 +29,9 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 _MAX_CACHES: Final = 8
 """Each set of permissions needs a cache for services and one for nodes. 10,000 rows take about 5 MB."""
 _MAX_SHARED_REPLIES: Final = 64
+_RANGE_POLL_NS: Final = 2 * 10**9
+"""Longest wait of a query for recent changes that includes ranges. Their changes do not wake it."""
+_RANGE_REPLY_SECONDS: Final = 3.0
 _CONTEXT_CHARACTERS: Final = 40
 """Length of an excerpt before and after the match."""
 
@@ -77,6 +81,7 @@ class UiReader:
         self._blocking_queries = server.blocking_queries
         self._identities = server.identities
         self._build_reply = server.build_reply
+        self._call = server.dispatcher.call
         self._is_report_mode = access.report_only
         self._key_access = Access.LIST if access.requires_key_list else Access.READ
         """Access that a token needs to learn the name of a key from a list without a prefix."""
@@ -114,6 +119,28 @@ class UiReader:
         return cache
 
     async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
+        prefix = request.key_prefix
+        ranged = self._store.kv.find_excluded(prefix) if includes_keys(request) and not request.is_part else []
+        if not ranged:
+            return await self._list_own_changes(request)
+        wait_ns = min(request.max_query_time or _RANGE_POLL_NS, _RANGE_POLL_NS)
+        own = await self._list_own_changes(replace(request, max_query_time=wait_ns))
+        authorizer = await self._find_authorizer(request)
+        readable = [each for each in ranged if authorizer is None or authorizer.allows_part_of_tree(Access.READ, each)]
+        parts = await asyncio.gather(*(self._list_ranged_changes(request, max(each, prefix, key=len)) for each in readable))
+        # While keys return to the main group, it also replies for their prefix.
+        own = replace(own, changes=[each for each in own.changes if not each.key.startswith(tuple(ranged))])
+        return ui.merge_recent_changes(request, [own, *parts])
+
+    async def _list_ranged_changes(self, request: ui.RecentChangesRequest, prefix: str) -> ui.RecentChanges:
+        part = replace(request, is_part=True, kinds=[KEY], key_prefix=prefix, since=0, min_query_index=0)
+        try:
+            async with asyncio.timeout(_RANGE_REPLY_SECONDS):
+                return await self._call(ui.INTERNAL_RECENT_CHANGES, part)
+        except (DiscoveryError, TimeoutError):
+            return ui.RecentChanges(unavailable=[prefix])
+
+    async def _list_own_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
         authorizer, index = await self._find_authorizer(request), self._store.index
         may_read = partial(_may_read, authorizer, self._key_access)

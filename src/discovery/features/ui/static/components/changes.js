@@ -61,10 +61,12 @@ const renderGroup = ({ Time, Status, Action, subject, nodes, event }) => html`
 /** `filter` has query parameters such as `service=web`. */
 export function Changes({ filter = "" }) {
   const query = useWatch(`internal/ui/changes?limit=50&${filter}`, { isSecondary: true });
-  const renderChanges = ({ Changes: changes }) =>
+  const renderChanges = ({ Changes: changes, UnavailablePrefixes: missing }) => [
+    missing && html`<p class="warning">Changes under ${listNames(missing)} are missing: a range does not reply.</p>`,
     changes?.length
       ? html`<ol class="changes">${groupChanges(changes).map(renderGroup)}</ol>`
-      : html`<p class="quiet">There are no recent changes.</p>`;
+      : html`<p class="quiet">There are no recent changes.</p>`,
+  ];
   // The page already reports a lost connection.
   return html`<${Loaded} query=${query.error?.status === 0 ? { data: query.data } : query} isPart>${renderChanges}<//>`;
 }
