@@ -80,6 +80,7 @@ nav:
           - running-a-cluster.md
           - kubernetes.md
           - sizing.md
+          - read-replicas.md
           - joining.md
           - cloud-join.md
       - Secure:

@@ -89,6 +89,7 @@ Servers:
   server: Whether the agent is a server.
   bootstrap: Whether this server forms a new cluster alone. Set it on at most one server.
   bootstrap_expect: Number of servers that must join before a new cluster elects its first leader.
+  read_replica: Whether this server is a [read replica](read-replicas.md), which has all data but never votes.
   performance.raft_multiplier: Factor from 1 to 10 for Raft's timeouts. 1 detects a failed leader in about a second.
   performance.leave_drain_time: Time for which a leaving server continues to serve requests.
   performance.rpc_hold_timeout: Time for which a request waits for a leader before it fails.
@@ -212,6 +213,7 @@ DNS:
   dns_config.use_cache: Whether lookups use the agent's [cache](dns.md#caching).
   dns_config.cache_max_age: Age from which `use_cache` reads a result again. 0 means no limit.
   dns_config.serve_stale_for: Largest age of a cached response during an [outage](dns.md#outages). 0 disables such responses.
+  dns_config.reuse_port: Whether several agents on this machine may [share the DNS port](read-replicas.md#use-more-cores-of-one-machine).
   dns_config.serve_stale_ttl: TTL of the records in a response from `serve_stale_for`.
   dns_config.soa.refresh: Refresh time of the SOA record in seconds.
   dns_config.soa.retry: Retry time of the SOA record in seconds.

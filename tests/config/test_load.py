@@ -94,7 +94,7 @@ def test_every_key_without_reload_requires_a_restart() -> None:
             for outer in reversed(head.split(".") if head else []):
                 text = f"{outer} {{ {text} }}"
             if key not in ("bootstrap", "auto_encrypt.allow_tls"):
-                base = "server = true" if key == "etcd.enabled" else ETCD_SERVER if head == "etcd" else ""
+                base = "server = true" if key in ("etcd.enabled", "read_replica") else ETCD_SERVER if head == "etcd" else ""
                 if key == "etcd.exchange_gossip_keys":
                     base += '\nverify_incoming = true\nverify_outgoing = true\nca_file = "a"\ncert_file = "b"\nkey_file = "c"'
                 old, new = load_options(base), load_fragments(BASE, base, text).options

@@ -11,6 +11,10 @@ from discovery.features import FEATURES
 from .helpers import BASE, MACHINE, load_fragments, load_options, read_error
 
 INVALID_NAME = "is not a valid DNS name, expected labels of 1 to 63 bytes, separated by dots"
+REPLICA_CANNOT_BOOTSTRAP = (
+    "'read_replica = true' is not allowed with 'bootstrap = true', 'bootstrap_expect = 1' or in dev mode: "
+    "a read replica cannot elect itself. Join it to the other servers with retry_join"
+)
 
 
 @pytest.mark.parametrize(
@@ -23,6 +27,10 @@ INVALID_NAME = "is not a valid DNS name, expected labels of 1 to 63 bytes, separ
         ("bootstrap_expect = 3", "'bootstrap_expect > 0' requires 'server = true'"),
         ("bootstrap_expect = 1", "'bootstrap_expect > 0' requires 'server = true'"),
         ("bootstrap_expect = -1", "bootstrap_expect cannot be -1. Must be greater than or equal to zero"),
+        ("read_replica = true", "'read_replica = true' requires 'server = true'"),
+        ("non_voting_server = true", "'read_replica = true' requires 'server = true'"),
+        ("read_replica = true\nserver = true\nbootstrap = true", REPLICA_CANNOT_BOOTSTRAP),
+        ("read_replica = true\nserver = true\nbootstrap_expect = 1", REPLICA_CANNOT_BOOTSTRAP),
         ('segment = "a"', "Network segments are not supported in this version of Consul"),
         (
             "check_output_max_size = 0",
@@ -308,8 +316,8 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
         ("peering { enabled = false }", []),
         ("connect { enabled = true }", []),
         (
-            "read_replica = true",
-            ['"read_replica" is a Consul Enterprise configuration and will have no effect (flags-1.hcl:1:1)'],
+            'license_path = "a"',
+            ['"license_path" is a Consul Enterprise configuration and will have no effect (flags-1.hcl:1:1)'],
         ),
         (
             "acl_enforce_version_8 = true",
@@ -333,6 +341,12 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
 )
 def test_valid_configuration_causes_expected_warnings(text: str, warnings: list[str]) -> None:
     assert load_fragments(BASE, text).warnings == tuple(warnings)
+
+
+def test_read_replica_ignores_bootstrap_expect() -> None:
+    loaded = load_fragments(BASE, "server = true\nread_replica = true\nbootstrap_expect = 3")
+    assert loaded.options.bootstrap_expect == 0
+    assert loaded.warnings == ("bootstrap_expect has no effect on a read replica, and the other servers do not count this one.",)
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         node_name=(raw.node_name or socket.gethostname()).strip(),
         node_id=raw.node_id.lower(),
         bootstrap=raw.bootstrap or raw.bootstrap_expect == 1,
-        bootstrap_expect=1 if raw.bootstrap_expect == 0 and (raw.bootstrap or (dev and server)) else raw.bootstrap_expect,
+        bootstrap_expect=_find_bootstrap_expect(raw, is_dev_server=dev and server),
         leave_on_terminate=raw.leave_on_terminate if "leave_on_terminate" in settings else not server,
         skip_leave_on_interrupt=raw.skip_leave_on_interrupt if "skip_leave_on_interrupt" in settings else server,
         verify_outgoing=raw.verify_outgoing or raw.verify_server_hostname,
@@ -102,6 +102,12 @@ def _apply_settings(section: S, settings: Settings, prefix: str) -> S:
             value = settings[key].value
             values[name] = tuple(value) if isinstance(value, list) else value
     return msgspec.structs.replace(section, **values)
+
+
+def _find_bootstrap_expect(raw: Options, *, is_dev_server: bool) -> int:
+    if raw.read_replica:
+        return 0
+    return raw.bootstrap_expect or int(raw.bootstrap or is_dev_server)
 
 
 def _find_min_quorum(raw: Options, settings: Settings) -> int:

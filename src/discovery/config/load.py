@@ -193,7 +193,7 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "advertise_addr": ("bind_addr",),
     "advertise_addr_wan": ("advertise_addr", "bind_addr"),
     "autopilot.min_quorum": ("autopilot.redundancy_zone_tag", "bootstrap_expect"),
-    "bootstrap_expect": ("bootstrap",),
+    "bootstrap_expect": ("bootstrap", "read_replica"),
     "leave_on_terminate": ("server",),
     "primary_datacenter": ("datacenter",),
     "serf_lan": ("bind_addr",),

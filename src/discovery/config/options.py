@@ -343,8 +343,6 @@ class Options(Section, frozen=True, kw_only=True):
 
     dev_mode: bool = False
     """Single server without persistence (`-dev`). This is a flag, not a key."""
-    never_votes: bool = False
-    """Server that does not found the cluster and gets no vote. This is not a key: a migration sets it for a learner of etcd."""
 
     datacenter: str = "dc1"
     primary_datacenter: str = ""
@@ -361,7 +359,9 @@ class Options(Section, frozen=True, kw_only=True):
     server: bool = False
     bootstrap: bool = False
     bootstrap_expect: int = 0
-    """1 if `bootstrap` is set."""
+    """1 if `bootstrap` is set, and 0 on a read replica."""
+    read_replica: bool = False
+    """Server that does not found the cluster and gets no vote. A migration also sets it for a learner of etcd."""
     pid_file: str = ""
     auto_reload_config: bool = False
     enable_debug: bool = False

@@ -120,7 +120,7 @@ _FIXED_VALUES: Final[Mapping[str, object]] = {
 """Effective values of keys without effect. For other booleans this is false. None: every value causes a warning."""
 
 _ENTERPRISE: Final[Mapping[ValueType, str]] = {
-    ValueType.BOOL: "non_voting_server read_replica dns_config.prefer_namespace acl.msp_disable_bootstrap",
+    ValueType.BOOL: "dns_config.prefer_namespace acl.msp_disable_bootstrap",
     ValueType.TEXT: """
         license_path partition license_poll_base_time license_poll_max_time license_update_base_time license_update_max_time
     """,
@@ -176,6 +176,7 @@ DEPRECATED_KEYS: Final[Mapping[str, str]] = {
     "acl_token": "acl.tokens.default",
     "acl_ttl": "acl.token_ttl",
     "enable_acl_replication": "acl.enable_token_replication",
+    "non_voting_server": "read_replica",
 }
 """Deprecated keys and their successors. If both are set, the successor is used."""
 
@@ -204,8 +205,10 @@ _RELOADABLE: Final = (
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))
+_NOT_RELOADABLE: Final = frozenset({"dns_config.reuse_port"})
+"""Exceptions in the reloadable sections."""
 
-_FLAGS_ONLY: Final = frozenset({"dev_mode", "never_votes"})
+_FLAGS_ONLY: Final = frozenset({"dev_mode"})
 _TYPES_BY_ANNOTATION: Final[Mapping[Any, ValueType]] = {
     bool: ValueType.BOOL,
     int: ValueType.INT,
@@ -272,4 +275,4 @@ def _list_option_keys(section: Section, prefix: str) -> Iterator[Key]:
 
 
 def _is_reloadable(path: str) -> bool:
-    return path in _RELOADABLE or path.startswith(_RELOADABLE_SECTIONS)
+    return path in _RELOADABLE or (path.startswith(_RELOADABLE_SECTIONS) and path not in _NOT_RELOADABLE)

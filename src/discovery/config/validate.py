@@ -152,6 +152,14 @@ def _validate_modes(options: Options, settings: Settings, errors: ErrorCollector
         errors.add("'bootstrap_expect > 0' not allowed in dev mode", "bootstrap_expect")
     if expect > 1 and bootstrap:
         errors.add("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive", "bootstrap_expect")
+    if options.read_replica and not options.server:
+        errors.add("'read_replica = true' requires 'server = true'", "read_replica")
+    if options.read_replica and (options.bootstrap or options.dev_mode):
+        errors.add(
+            "'read_replica = true' is not allowed with 'bootstrap = true', 'bootstrap_expect = 1' or in dev mode: "
+            "a read replica cannot elect itself. Join it to the other servers with retry_join",
+            "read_replica",
+        )
     if _get_setting(settings, "segment", ""):
         errors.add("Network segments are not supported in this version of Consul", "segment")
     if options.server and _get_setting(settings, "auto_encrypt.tls", False):

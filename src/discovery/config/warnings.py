@@ -109,6 +109,8 @@ def _check_server_count(options: Options, settings: Settings) -> Iterator[str]:
     if not options.server or options.dev_mode or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias):
         return
     expect = options.bootstrap_expect
+    if options.read_replica and "bootstrap_expect" in settings:
+        yield "bootstrap_expect has no effect on a read replica, and the other servers do not count this one."
     if "bootstrap_expect" in settings and expect == 1:
         yield "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
     if options.bootstrap:

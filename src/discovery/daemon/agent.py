@@ -428,7 +428,7 @@ class Agent:
     async def _start_listeners(self) -> None:
         dns_addresses = settings.dns_addresses(self.options)
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
-            await self._dns.start(bind_all(dns_addresses))
+            await self._dns.start(bind_all(dns_addresses, reuse_port=self.options.dns_config.reuse_port))
         self._cleanup.push_async_callback(self._dns.stop)
         self._cleanup.push_async_callback(self._features.stop)
         await self._features.start(self)

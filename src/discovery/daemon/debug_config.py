@@ -26,8 +26,8 @@ _SAME_NAME: Final = """
     autopilot.upgrade_version_tag bind_addr bootstrap check_output_max_size check_update_interval checks connect.enabled data_dir
     datacenter default_intention_policy default_query_time disable_coordinates disable_keyring_file discard_check_output
     discovery_max_stale enable_central_service_config enable_debug max_query_time node_meta node_name pid_file
-    primary_datacenter raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs rejoin_after_leave
-    server_name services tagged_addresses use_streaming_backend watches
+    primary_datacenter raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs read_replica
+    rejoin_after_leave server_name services tagged_addresses use_streaming_backend watches
 """
 """Keys whose name in `DebugConfig` is their path in camel case."""
 _RENAMED: Final = """
@@ -115,7 +115,6 @@ _CONSTANTS: Final[Mapping[str, object]] = {
     "PeeringEnabled": False,
     "PrimaryGateways": (),
     "RPCProtocol": 2,
-    "ReadReplica": False,
     "Revision": __version__,
     "SegmentName": "",
     "Segments": (),

@@ -166,14 +166,15 @@ class ServerMode:
 
     def find_missing_servers(self) -> str:
         servers = find_servers(self._gossip.members(), self._options.datacenter)
-        alive = {server.id for server in servers if server.voter and server.status == ALIVE}
+        alive = [server for server in servers if server.status == ALIVE]
         voters, expect = self._server.replica.configuration.voters(), self._options.bootstrap_expect
         if voters:
-            found = len(alive & voters)
+            found = len(voters & {server.id for server in alive})
             return "" if 2 * found > len(voters) else f"found {found} of {len(voters)} voters, which is not a majority"
         if not expect:
             return "no leader has added this server yet"
-        return "" if len(alive) >= expect else f"found {len(alive)} of {expect} expected servers"
+        found = len({server.id for server in alive if server.voter})
+        return "" if found >= expect else f"found {found} of {expect} expected servers"
 
     def on_gossip_started(self) -> None:
         self._server.maybe_bootstrap()

@@ -92,8 +92,9 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         tags["bootstrap"] = "1"
     elif options.bootstrap_expect > 1:
         tags["expect"] = str(options.bootstrap_expect)
-    if options.never_votes:
-        tags["nonvoter"] = "1"
+    if options.read_replica:
+        # Consul before 1.9 reads only the first tag.
+        tags |= {"nonvoter": "1", "read_replica": "1"}
     if options.tls.internal_rpc.cert_file:
         tags["use_tls"] = "1"
     if options.etcd.has_restored_folder and not wan:

@@ -52,6 +52,8 @@ class DnsConfig(Section, frozen=True, kw_only=True):
     Consul does not have this option.
     """
     serve_stale_ttl: Seconds = 5.0
+    reuse_port: bool = False
+    """Whether several agents may listen on the same DNS address. Consul does not have this option."""
     soa: Soa = Soa()
 
 

@@ -3,7 +3,7 @@
 Source: tags that Consul agents send (role, dc, id, port, bootstrap, expect, vsn, raft_vsn, build).
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Protocol
 
 import msgspec
@@ -80,6 +80,10 @@ def parse_capabilities(member: Member) -> frozenset[str]:
     return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
 
 
+def is_read_replica(tags: Mapping[str, str]) -> bool:
+    return tags.get("nonvoter") == "1" or tags.get("read_replica") == "1"
+
+
 def parse_server(member: Member) -> ServerMember | None:
     """Return the server that a member describes, or None for clients and for invalid tags."""
     tags = member.tags
@@ -98,7 +102,7 @@ def parse_server(member: Member) -> ServerMember | None:
         port=port,
         expect=expect,
         bootstrap=tags.get("bootstrap") == "1",
-        voter=tags.get("nonvoter") != "1" and tags.get("read_replica") != "1",
+        voter=not is_read_replica(tags),
         build=tags.get("build", "").partition(":")[0],
         status=int(member.status),
         access_control=tags.get("acls") == "1",

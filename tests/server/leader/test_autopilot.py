@@ -101,6 +101,15 @@ async def test_read_replica_does_not_become_voter(tmp_path: Path) -> None:
         assert (reported.read_replica, reported.node_type, reported.status) == (True, "read-replica", "non-voter")
 
 
+async def test_leader_that_becomes_read_replica_loses_its_vote(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, autopilot=settings(), **SHORT_INTERVALS) as cluster:
+        leader = await cluster.wait_for_reconciliation()
+        others = {node.id for node in await cluster.followers()}
+        leader.tags = {"read_replica": "1"}
+        cluster.pool.put(leader.member())
+        await wait_until(lambda: leader.voters() == others, "the former leader to be demoted")
+
+
 async def test_standby_replaces_failed_voter_of_its_zone(tmp_path: Path) -> None:
     async with start_cluster(
         tmp_path, autopilot=settings(redundancy_zone_tag="zone", cleanup_dead_servers=False), **SHORT_INTERVALS

@@ -48,6 +48,19 @@ def test_read_replica_is_never_a_voter() -> None:
     assert decision(*known, voter("was-voter", may_vote=False)).demote == ("was-voter",)
 
 
+@pytest.mark.parametrize("zones", [False, True])
+def test_read_replica_keeps_vote_that_majority_needs(zones: bool) -> None:
+    decided = decision(voter("a", leader=True), voter("b", healthy=False), voter("c", may_vote=False), zones=zones)
+    assert decided == Decision(needed_replicas=(ServerId("c"),))
+    decided = decision(voter("a", leader=True, may_vote=False), voter("b", may_vote=False), zones=zones)
+    assert decided == Decision(needed_replicas=(ServerId("a"), ServerId("b")))
+
+
+def test_leading_read_replica_chooses_healthy_voter_as_successor() -> None:
+    others = [server("new", stable=False), voter("b", healthy=False), voter("c", may_vote=False), voter("d")]
+    assert decision(voter("a", leader=True, may_vote=False), *others).successor == "d"
+
+
 @pytest.mark.parametrize(
     ("voters", "dead", "removed"),
     [(1, 0, 0), (2, 1, 0), (3, 1, 1), (3, 2, 0), (4, 1, 1), (4, 2, 0), (5, 2, 2), (5, 3, 0), (7, 3, 3), (7, 4, 0)],

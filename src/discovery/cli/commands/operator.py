@@ -123,8 +123,10 @@ def _show_state(args: Arguments) -> None:
         f"Leader:            {state['Leader']}",
         "Voters:",
         *(f"   {voter}" for voter in state["Voters"] or ()),
-        "Servers:",
     ]
+    if replicas := state.get("ReadReplicas"):
+        lines += ["Read Replicas:", *(f"   {replica}" for replica in replicas)]
+    lines.append("Servers:")
     for server in _add_builds(args, (server for _, server in sorted(state["Servers"].items()))):
         lines += [f"   {server['ID']}", *(f"      {label.ljust(13)} {value}" for label, value in _build_server_rows(server))]
     print_result(args, "\n".join(lines), state)

@@ -127,6 +127,7 @@ class Autopilot:
         self._health: dict[str, _HealthRecord] = {}
         self._replicas_since: dict[ServerId, float] = {}
         """Times since when gossip has called servers read replicas, by id."""
+        self._needed_replicas: tuple[ServerId, ...] = ()
         self.hooks = AutopilotHooks()
         self.other_groups = OtherGroups()
         self.refusal = ""
@@ -170,6 +171,14 @@ class Autopilot:
         if decision.refusal and decision.refusal != self.refusal:
             self._log.warning("dead servers are not removed", extra=fields(reason=decision.refusal))
         self.refusal = decision.refusal
+        if decision.needed_replicas and decision.needed_replicas != self._needed_replicas:
+            self._log.warning(
+                "read replicas keep their vote, the other voters have no healthy majority; start voters or unset read_replica",
+                extra=fields(
+                    names=",".join(each.status.name for each in observations if each.server.id in decision.needed_replicas)
+                ),
+            )
+        self._needed_replicas = decision.needed_replicas
         try:
             await self._apply(decision, {each.server.id: each for each in observations})
         except DiscoveryError as error:
@@ -188,6 +197,10 @@ class Autopilot:
             name = observations[server_id].status.name
             self._log.info("attempting removal of failed server node", extra=fields(name=name, id=server_id))
             await self.remove_failed(observations[server_id].status)
+        if decision.successor:
+            name = observations[decision.successor].status.name
+            self._log.info("transferring leadership, this server is a read replica", extra=fields(target=name))
+            await self._replica.transfer_leadership(decision.successor)
 
     async def remove_failed(self, server: ServerStatus) -> None:
         """Remove a server from the Raft configuration, and mark it as left in gossip."""
@@ -333,6 +346,7 @@ class Autopilot:
 
 def _build_zones(statuses: Sequence[ServerStatus]) -> dict[str, r.AutopilotZone]:
     zones: dict[str, r.AutopilotZone] = {}
+    statuses = [status for status in statuses if status.may_vote]
     for name in sorted({status.zone for status in statuses if status.zone}):
         members = [status for status in statuses if status.zone == name]
         zones[name] = r.AutopilotZone(

@@ -40,6 +40,10 @@ class Decision(msgspec.Struct, frozen=True):
     remove: tuple[ServerId, ...] = ()
     refusal: str = ""
     """Reason why dead servers are not removed, or an empty string."""
+    successor: ServerId | None = None
+    """Voter that is to take over from a leader that is a read replica."""
+    needed_replicas: tuple[ServerId, ...] = ()
+    """Read replicas that keep their vote, because the cluster would have no leader without it."""
 
 
 def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_quorum: int) -> Decision:
@@ -51,8 +55,23 @@ def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_q
         # The replacement must be a voter before the old voter is demoted. The next pass does that.
         demote = []
     remove, refusal = _find_removable(servers, min_quorum) if cleanup else ([], "")
-    remaining = [server_id for server_id in demote if server_id not in remove]
-    return Decision(tuple(promote), tuple(remaining), tuple(remove), refusal)
+    needed = _find_needed_replicas(servers)
+    remaining = [server_id for server_id in demote if server_id not in remove and server_id not in needed]
+    return Decision(tuple(promote), tuple(remaining), tuple(remove), refusal, _choose_successor(servers), needed)
+
+
+def _find_needed_replicas(servers: Sequence[ServerStatus]) -> tuple[ServerId, ...]:
+    """Return the former voters that are now read replicas, if the other voters have no healthy majority among themselves."""
+    replicas = tuple(server.id for server in servers if server.voter and not server.may_vote)
+    others = [server for server in servers if server.voter and server.may_vote]
+    return () if 2 * sum(server.healthy or server.leader for server in others) > len(others) else replicas
+
+
+def _choose_successor(servers: Sequence[ServerStatus]) -> ServerId | None:
+    """Return the next leader if a read replica leads. That happens if it wins an election before it is demoted."""
+    if not any(server.leader and not server.may_vote for server in servers):
+        return None
+    return next((server.id for server in servers if server.voter and server.may_vote and server.healthy), None)
 
 
 def _find_removable(servers: Sequence[ServerStatus], min_quorum: int) -> tuple[list[ServerId], str]:

@@ -9,6 +9,7 @@ from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
+from discovery.model.server_members import is_read_replica
 
 from .findings import Finding, Findings, Level, format_names
 from .ranges import check_ranges
@@ -33,6 +34,8 @@ def check_members(target: Target) -> Findings:
     elif servers := target.list_servers():
         alive = sum(get_status(member) == "alive" for member in target.members)
         yield Finding(Level.OK, f"Members alive: {alive}. Servers among them: {len(servers)}.")
+        if replicas := [server["Name"] for server in servers if is_read_replica(server["Tags"])]:
+            yield Finding(Level.OK, f"Read replicas: {format_names(replicas)}.")
     else:
         yield Finding(Level.ERROR, "The agent knows no running server.", _CHECK_JOIN, is_symptom=True)
 
@@ -90,9 +93,12 @@ def _check_health(health: dict[str, Any]) -> Findings:
             state = f"{server['SerfStatus']} in gossip, last contact {server['LastContact']}, log index {server['LastIndex']}"
             yield Finding(Level.WARNING, f"Server {server['Name']} is unhealthy: {state}.", "Run this command on that server.")
     if health["FailureTolerance"] > 0:
-        yield Finding(Level.OK, f"{health['FailureTolerance']} of {len(servers)} servers may fail.")
+        voters = sum(server["Voter"] for server in servers)
+        kind = "servers" if voters == len(servers) else "voters"
+        yield Finding(Level.OK, f"{health['FailureTolerance']} of {voters} {kind} may fail.")
     elif servers:
-        yield Finding(Level.WARNING, "The failure of one server stops the cluster.", "Run three or five healthy servers.")
+        note = "" if all(server["Voter"] for server in servers) else " Those without a vote do not count."
+        yield Finding(Level.WARNING, "The failure of one server stops the cluster.", f"Run three or five healthy servers.{note}")
 
 
 def _explain_missing_leader(target: Target) -> Finding:

@@ -54,6 +54,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
         addresses=replace(options.addresses, http=(*options.addresses.http, listener)),
         bootstrap=False,
         bootstrap_expect=overrides.size,
+        # The size counts this server, so it must found the cluster with the others.
+        read_replica=False,
         retry_join=overrides.joins,
         retry_interval=1.0,
         retry_max=0,
@@ -66,7 +68,7 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
             options = replace(
                 options, ports=replace(options.ports, server=port), etcd=replace(options.etcd, advertise_peer_port=0)
             )
-        return replace(options, never_votes=not overrides.size)
+        return replace(options, read_replica=not overrides.size)
     if overrides.copies_authority:
         # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
         options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
