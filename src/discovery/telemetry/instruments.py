@@ -76,6 +76,14 @@ class Counter:
             self._total += amount * (count - 1)
             self._squares += amount * amount * (count - 1)
 
+    def merge(self, window: Window, values: Sequence[float]) -> None:
+        """Add the events that another process has recorded. `values` are the last of them, which only a sample stores."""
+        self._count += window.count
+        self._total += window.total
+        self._squares += window.squares
+        self._low = min(self._low, window.low)
+        self._high = max(self._high, window.high)
+
     @property
     def count(self) -> int:
         return self._past_count + self._count
@@ -111,6 +119,10 @@ class Sample(Counter):
     def observe_many(self, value: float, count: int) -> None:
         self.inc_many(value, count)
         self._recent.extend([value] * count)
+
+    def merge(self, window: Window, values: Sequence[float]) -> None:
+        super().merge(window, values)
+        self._recent.extend(values)
 
     def end_window(self) -> None:
         if not self._count:

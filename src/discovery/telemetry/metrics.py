@@ -86,6 +86,7 @@ class Metrics:
         self._host = host
         self._node = node
         self._series: list[_Series] = []
+        self._copies: dict[str, Family[Counter] | Family[Sample]] = {}
         self._rules: list[tuple[str, bool]] = []
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
@@ -133,6 +134,24 @@ class Metrics:
         # Of two rules with the same prefix, the one that blocks decides.
         self._rules = sorted(valid, key=lambda rule: (-len(rule[0]), rule[1]))
         self._allowed_by_default = default
+
+    def get_counter(self, name: str) -> Counter:
+        """Return the counter or sample of the series `name`, which has no labels."""
+        ((_, instrument),) = self._get_series(name).children()
+        assert isinstance(instrument, Counter)
+        return instrument
+
+    def declare_copy(self, prefix: str, name: str, label: str) -> Family[Counter] | Family[Sample]:
+        """Return the series `prefix.name`, for the values that child processes record in their counter or duration `name`."""
+        copy = f"{prefix}.{name}"
+        if copy not in self._copies:
+            original = self._get_series(name)
+            declare = self._sample_family if original.kind == "summary" else self._counter_family
+            self._copies[copy] = declare(copy, original.help, label)
+        return self._copies[copy]
+
+    def _get_series(self, name: str) -> _Series:
+        return next(series for series in self._series if series.name == name)
 
     # --- Declarations ------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from discovery.features.ranges.control import CreateRequest, UpdateRequest
-from discovery.features.ranges.logic import declarations, status
+from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.model.errors import InvalidRequest, NotFound
 
@@ -187,6 +187,18 @@ def test_invalid_prefix_is_refused(fields: dict[str, Any], error: str) -> None:
     model = start("abc", "apps/vault/")
     with pytest.raises(InvalidRequest, match=error):
         declarations.create_prefix(model.survey, CreateRequest(**{"prefix": "apps/vaults/", **fields}))
+
+
+def test_new_range_is_refused_when_the_processes_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "MAX_REPLICAS_PER_PROCESS", 1)
+    model = start("abc")
+    model.create("tenants/", depth=1)
+    model.settle()
+    error = "which is the limit: s1, s2, s3. Raise ranges.processes"
+    with pytest.raises(InvalidRequest, match=error):
+        model.create("other/")
+    with pytest.raises(InvalidRequest, match=error):
+        declarations.set_boundary(model.survey, "tenants/b/", is_kept=True)
 
 
 def test_update_and_delete_need_the_exact_prefix() -> None:

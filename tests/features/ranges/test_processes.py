@@ -62,6 +62,7 @@ class SecureCluster(RangeCluster):
         checks = "verify_outgoing = true verify_server_hostname = true"
         for server in self.servers:
             rpc = f"{files(self.authority, self.server_pair)} {checks} verify_incoming = true"
+            server.flags += ('-hcl=telemetry { prometheus_retention_time = "1h" }',)
             server.flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ allow_tls = true }}",)
         rpc = f'ca_file = "{self.authority.file}" {checks}'
         self.clients[0].flags += (f"-hcl=tls {{ internal_rpc {{ {rpc} }} }} auto_encrypt {{ tls = true }}",)
@@ -351,3 +352,13 @@ def test_client_agent_with_auto_encrypt_connects_to_the_range(cluster: SecureClu
         return any(each.laddr in peers for each in process.net_connections("tcp"))
 
     until(is_connected_after_write, "a connection to the range process", SETTLE_SECONDS)
+
+
+def test_server_shows_the_metrics_of_its_process(cluster: SecureCluster) -> None:
+    def list_series() -> set[str]:
+        write(cluster.clients[0], "measured", b"")
+        texts = (server.http("GET", "/v1/agent/metrics?format=prometheus").decode() for server in cluster.servers)
+        return {line.split()[0] for text in texts for line in text.splitlines() if line and not line.endswith(" 0.0")}
+
+    names = ("raft_apply", "raft_commitTime_count", "kvs_apply_sum", "rpc_request")
+    until(lambda: list_series() >= {f'consul_ranges_{name}{{process="0"}}' for name in names}, "the metrics of the range")

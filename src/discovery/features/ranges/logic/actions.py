@@ -27,15 +27,16 @@ class Action(NamedTuple):
 def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[ServerView]:
     """Return the servers that can take another replica of a range that has `replicas`."""
     taken = {each.server for each in replicas}
-    load = survey.replica_counts
     return [
         server
         for server in survey.servers.values()
-        if server.is_up
-        and server.id not in taken
-        and not survey.is_vacated(server.id)
-        and load[server.id] < server.processes * MAX_REPLICAS_PER_PROCESS
+        if server.is_up and server.id not in taken and not survey.is_vacated(server.id) and not is_full(survey, server)
     ]
+
+
+def is_full(survey: Survey, server: ServerView) -> bool:
+    """Return whether a server has reached its limit for replicas."""
+    return survey.replica_counts[server.id] >= server.processes * MAX_REPLICAS_PER_PROCESS
 
 
 def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:

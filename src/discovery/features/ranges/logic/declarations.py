@@ -11,7 +11,7 @@ from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 
-from .actions import put_prefix, put_range
+from .actions import MAX_REPLICAS_PER_PROCESS, is_full, put_prefix, put_range
 from .survey import RangeView, ServerView, Survey, count_spare_voters
 
 REPLICA_COUNTS: Final = (3, 5, 7)
@@ -38,6 +38,7 @@ def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
     )
     prefix = _complete_settings(prefix)
     _require_servers(survey, prefix.replicas)
+    _require_capacity(survey, prefix)
     return replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
 
 
@@ -69,6 +70,8 @@ def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
     if key != group:
         raise InvalidRequest(f'"{key}" is inside the key group "{group}", which cannot be divided. Pass "{group}".')
     _validate_text(key)
+    if is_kept and not any(row.span and row.span.start == key for row in survey.table.ranges):
+        _require_capacity(survey, prefix)
     boundaries = {*prefix.boundaries, key} if is_kept else set(prefix.boundaries) - {key}
     if len(boundaries) > MAX_BOUNDARIES:
         raise InvalidRequest(f'"{prefix.prefix}" was split by hand {MAX_BOUNDARIES} times. Cancel one of these splits first.')
@@ -128,6 +131,16 @@ def _require_servers(survey: Survey, count: int) -> None:
     if usable < count:
         raise InvalidRequest(
             f"{count} replicas need {count} running servers that are not drained, but the datacenter has {usable}. Add servers."
+        )
+
+
+def _require_capacity(survey: Survey, prefix: RangedPrefix) -> None:
+    """Refuse a new range if too few servers are below their limit for replicas. It can wait for a server that has failed."""
+    full = sorted(server.name for server in survey.servers.values() if is_full(survey, server))
+    if full and len(survey.servers) - len(full) < prefix.replicas:
+        raise InvalidRequest(
+            f"A new range needs {prefix.replicas} servers, but these have {MAX_REPLICAS_PER_PROCESS} replicas in each "
+            f"range process, which is the limit: {', '.join(full)}. Raise ranges.processes on them, or add servers."
         )
 
 

@@ -16,7 +16,8 @@ from discovery.telemetry import fields
 from discovery.wire import go_msgpack
 
 from .calls import encode_error
-from .messages import Assignment, Call, Cancel, Outcome, Ready, Reports, ReportsWanted, Settings, ToServer
+from .measurements import record_measurement
+from .messages import Assignment, Call, Cancel, Measurement, Outcome, Ready, Reports, ReportsWanted, Settings, ToServer
 
 _log = logging.getLogger(__name__)
 
@@ -91,6 +92,8 @@ class RangeProcess:
                     case Reports() if self._reports is not None:
                         self._reports.set_result(message)
                         self._reports = None
+                    case Measurement():
+                        record_measurement(self._server.metrics, self._number, message)
                     case Call():
                         self._calls[message.number] = tasks.spawn(self._execute(channel, message))
                     case Cancel():

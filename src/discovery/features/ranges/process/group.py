@@ -37,6 +37,7 @@ from ..schema import Range, RangeReplica, RangeTable
 from .addresses import find_raft_address, raft_id
 from .calls import PROBE, PROBE_WAIT_SECONDS
 from .group_client import GroupClient
+from .measurements import Meter
 from .messages import Settings
 
 
@@ -112,6 +113,7 @@ class RunningReplica:
         failed: Callable[[BaseException], None],
     ) -> None:
         settings, store, metrics, rng = host.settings, storage.store, Metrics(), random.Random()
+        self.meter = Meter(metrics)
         self._is_founder = own.id == row.founder
         self.raft_node = RaftNode(
             server_id=raft_id(own.id),

@@ -43,6 +43,7 @@ from .server_link import ServerLink
 
 _log = logging.getLogger(__name__)
 
+_MEASUREMENT_SECONDS: Final = 2.0
 _REOPEN_SECONDS: Final = 10.0
 """Pause after a replica has failed. The other replicas of the process continue."""
 
@@ -102,7 +103,15 @@ class ReplicaHost:
     def start(self, connections: socket.socket) -> None:
         self._tasks.spawn(stop_agent_on_failure(private_http.accept_connections, connections, self._port.take_over))
         self._tasks.spawn(keep_running(collect_when_grown, Metrics()))
+        self._tasks.spawn(keep_running(self._send_measurements))
         self._channel.send(Ready())
+
+    async def _send_measurements(self) -> None:
+        while True:
+            await asyncio.sleep(_MEASUREMENT_SECONDS)
+            for each in self._replicas.values():
+                for measurement in each.meter.take():
+                    self._channel.send(measurement)
 
     def receive(self, message: ToProcess) -> None:
         match message:

@@ -8,6 +8,7 @@ from discovery.model.sections import Limits
 from discovery.raft.options import Options as RaftOptions
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.telemetry.instruments import Window
 from discovery.transport.tls import TlsOptions
 
 from ..control import ReplicaReport
@@ -67,6 +68,14 @@ class Reports(msgspec.Struct, frozen=True, tag=True):
     """Whether a backup still needs the process."""
 
 
+class Measurement(msgspec.Struct, frozen=True, tag=True):
+    """New events in the series `name` of one replica, and the last of their values."""
+
+    name: str
+    window: Window
+    values: list[float]
+
+
 class Call(msgspec.Struct, frozen=True, tag=True):
     """RPC call that the server executes for the process."""
 
@@ -88,4 +97,4 @@ class Outcome(msgspec.Struct, frozen=True, tag=True):
 
 
 ToProcess = Settings | Assignment | ReportsWanted | Outcome
-ToServer = Ready | Reports | Call | Cancel
+ToServer = Ready | Reports | Measurement | Call | Cancel

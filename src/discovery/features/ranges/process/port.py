@@ -133,6 +133,7 @@ class Port:
                     refuse_caller(bound)
                 return handler(request)
             replica, method = self._select(bound, request)
+            replica.group.metrics.rpc_request.inc()
             if self._limits.is_enabled and method is not PROBE:
                 await self._limits.admit(method, is_leader=replica.group.replica.is_leader)
             watched = await replica.group.dispatcher.call_watched(method, request)
@@ -149,6 +150,7 @@ class Port:
             return [RequestFailed(encode_error(error))] * len(requests)
         if not is_key_batch(method, requests):
             return await asyncio.gather(*(self._execute(bound, each) for each in requests), return_exceptions=True)
+        replica.group.metrics.rpc_request.inc_many(1.0, len(requests))
         refusals = await self._limits.admit_many(method, len(requests), is_leader=replica.group.replica.is_leader)
         outcomes = await replica.keys.execute_batch(method, requests, refusals)
         return [
