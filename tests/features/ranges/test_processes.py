@@ -16,6 +16,7 @@ import pytest
 
 from discovery.features.history.records import SERVER_KEY_CHANGES, SERVER_KEY_VALUES
 from discovery.features.ranges import FEATURE
+from discovery.features.ranges.backup_schema import CLOSE_VIEW, HOLD_VIEW, OPEN_VIEW, READ_VIEW
 from discovery.features.ranges.leader_schema import HAND_OVER
 from discovery.features.ranges.process.addresses import raft_id
 from discovery.features.ranges.process.calls import bind_method
@@ -315,11 +316,12 @@ def attack(
 @pytest.mark.parametrize("is_process", [False, True])
 def test_no_method_of_ranges_is_open_to_a_client_agent_or_a_stranger(cluster: SecureCluster, is_process: bool) -> None:
     range_id = cluster.wait_until_healthy(PREFIX)["ID"]
-    attacked = {*FEATURE.methods, SERVER_KEY_CHANGES, SERVER_KEY_VALUES, *([HAND_OVER] if is_process else [])}
+    attacked = {*FEATURE.methods, SERVER_KEY_CHANGES, SERVER_KEY_VALUES, *([HAND_OVER, OPEN_VIEW] if is_process else [])}
     # No token permits a method for servers.
     calls = [(each, {"Datacenter": "dc1", "Token": MANAGEMENT if each.servers_only else ""}) for each in sorted(attacked)]
     if is_process:
         calls = [(bind_method(method, range_id), request) for method, request in calls]
+        calls += [(each, {"Token": MANAGEMENT}) for each in (READ_VIEW, HOLD_VIEW, CLOSE_VIEW)]
     ports = [Address(f"{server.address}:{SERVER_PORT}") for server in cluster.servers]
 
     def are_refused(address: Address) -> bool:
