@@ -278,16 +278,16 @@ def run_join(options: argparse.Namespace) -> None:
 
 
 def run_splits(options: argparse.Namespace) -> None:
-    """Write large values under a prefix with depth 1, delete nine tenths, and show the splits and merges."""
+    """Write large values under a prefix with depth 1, delete nine tenths, and show the splits and merges. Sizes are MiB."""
     value, tenants = os.urandom(MIB // 4), list_tenants(options.mebibytes)
     keys = [f"{tenant}{number}" for number in range(4) for tenant in tenants]
     with start_cluster(settings='merge_after = "5s"') as cluster:
-        cluster.create("tenants/", Depth=1)
+        cluster.create("tenants/", Depth=1, SplitSize=options.split * MIB)
         client, started = cluster.clients[0], time.monotonic()
         offer_writes((client.address, HTTP_PORT), lambda number: encode_put(keys[number], value), len(keys), math.inf, 4)
         print(f"wrote {options.mebibytes} MiB in {time.monotonic() - started:.0f} s", flush=True)
         seconds, sizes = wait_until_settled(cluster), [row["Size"] / MIB for row in list_ranges(cluster)]
-        print(f"{seconds:.0f} s later: {len(sizes)} ranges, the largest has {max(sizes):.1f} MiB (goal: 64 MiB after 60 s)")
+        print(f"{seconds:.0f} s later: {len(sizes)} ranges, at most {max(sizes):.1f} MiB (goal: {options.split} MiB after 60 s)")
         for tenant in set(tenants) - set(tenants[::10]):
             client.http("DELETE", f"/v1/kv/{tenant}?recurse")
         until(lambda: len(list_ranges(cluster)) < len(sizes), "the first merge", SETTLE_SECONDS)
@@ -329,9 +329,9 @@ def main() -> None:
     add(run_flood, rate=4000, seconds=15)
     add(run_latency, rate=4000, seconds=10, rounds=5)
     add(run_reads, seconds=3, rounds=3)
-    add(run_scaling, ranges=14, rate=350, seconds=10).add_argument("--servers", type=int, nargs="+", default=[3, 5, 7])
+    add(run_scaling, ranges=14, rate=140, seconds=10).add_argument("--servers", type=int, nargs="+", default=[3, 5, 7])
     add(run_join, ranges=14, seconds=600)
-    add(run_splits, mebibytes=1024)
+    add(run_splits, mebibytes=1024, split=64)
     add(run_unranged, seconds=2, rounds=3).add_argument("other", help="Program to compare with.")
     options = parser.parse_args()
     options.run(options)

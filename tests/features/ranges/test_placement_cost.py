@@ -13,7 +13,8 @@ SERVERS = 5
 
 def build_survey(count: int) -> Survey:
     """Return healthy ranges that are spread evenly."""
-    rows, reports = [], {}
+    rows: list[Range] = []
+    reports: dict[int, ReplicaReport] = {}
     for number in range(count):
         first = 4 * number + 1
         replicas = tuple(
