@@ -13,6 +13,7 @@ import traceback
 from pathlib import Path
 
 from tests.cluster.agents import until
+from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.features.ranges.cluster import SETTLE_SECONDS
 
 from .cluster import KEY_GROUPS, PREFIX, ZonedCluster, run_zones
@@ -20,6 +21,7 @@ from .load import RangeLoad, send
 from .nemesis import Nemesis
 from .reshaping import CHANGES, Reshaper
 
+_SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 2 }"
 _MAX_EXTRA_SECONDS = 240.0
 """Time for which a run continues if the ranges have not changed in all ways yet."""
 _INTERNAL_ERROR = re.compile(r".*(Traceback|internal error|replica failed|replica is damaged|has lost its Raft log).*")
@@ -35,7 +37,7 @@ def main() -> int:
     while remaining:
         folder = Path(tempfile.mkdtemp(prefix="range-faults-"))
         print(f"new cluster in {folder}", flush=True)
-        with run_zones(folder, raft_multiplier=2, settings='merge_after = "1s"') as cluster:
+        with run_zones(folder, KEEP_FAILED_SERVERS, _SHORT_TIMEOUTS, settings='merge_after = "1s"') as cluster:
             try:
                 while remaining:
                     run_seed(cluster, seed := remaining.pop(0), arguments.seconds)

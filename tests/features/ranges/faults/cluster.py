@@ -1,14 +1,13 @@
 """Five servers in three zones and a client agent, each on a host of a virtual network."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 
 from tests.cluster.agents import Agent, until
-from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.cluster.network import Network, network
 from tests.features.ranges.cluster import SETTLE_SECONDS, ZONES, RangeCluster, list_range_processes
 
@@ -21,8 +20,8 @@ SPLIT_SIZE = 64 << 10
 class ZonedCluster(RangeCluster):
     """Cluster on `net`. `settings` is HCL for the block `ranges`."""
 
-    def __init__(self, folder: Path, net: Network, raft_multiplier: int, settings: str) -> None:
-        flags = (KEEP_FAILED_SERVERS, "-log-level=info", f"-hcl=performance {{ raft_multiplier = {raft_multiplier} }}")
+    def __init__(self, folder: Path, net: Network, flags: Sequence[str], settings: str) -> None:
+        flags = ("-log-level=info", *flags)
         super().__init__(folder, SERVERS, clients=1, flags=flags, settings=settings, addresses=net.addresses[:SERVERS])
         self.network = net
         self.client = self.clients[0]
@@ -58,10 +57,10 @@ def crash(server: Agent) -> None:
 
 
 @contextlib.contextmanager
-def run_zones(folder: Path, *, raft_multiplier: int, settings: str) -> Iterator[ZonedCluster]:
+def run_zones(folder: Path, *flags: str, settings: str) -> Iterator[ZonedCluster]:
     """Start a cluster in which `PREFIX` is a ranged prefix with depth 1. Logs and data are in `folder`."""
     with network(SERVERS + 1) as net:
-        cluster = ZonedCluster(folder, net, raft_multiplier, settings)
+        cluster = ZonedCluster(folder, net, flags, settings)
         try:
             cluster.start()
             cluster.create(PREFIX, Depth=1, SplitSize=SPLIT_SIZE)

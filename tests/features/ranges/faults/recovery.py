@@ -15,7 +15,7 @@ from tests.features.ranges.cluster import SETTLE_SECONDS, list_range_processes
 from .cluster import KEY_GROUPS, ZonedCluster, crash, run_zones
 from .load import send
 
-_DEFAULT_MULTIPLIER = 5
+_DEFAULT_TIMEOUTS = "-hcl=performance { raft_multiplier = 5 }"
 _REPAIR_AFTER_SECONDS = 15
 _FIRST_GROUPS = KEY_GROUPS[::3]
 """First key group of each range."""
@@ -78,10 +78,10 @@ def kill_processes(cluster: ZonedCluster) -> str:
 
 
 def lose_zone(cluster: ZonedCluster) -> str:
-    """Cut off the zone of a range's leader. Unlike a kill, this closes no connection."""
+    """Drop all packets from the zone of a range's leader. Unlike after a kill, the others get no error."""
     zone = cluster.list_zone(find_range_leader(cluster, 0))
     hosts = [cluster.agents.index(server) for server in zone]
-    cluster.network.partition(hosts, [host for host in range(len(cluster.agents)) if host not in hosts])
+    cluster.network.partition(hosts, [host for host in range(len(cluster.agents)) if host not in hosts], both_ways=False)
     seconds = time_writes(cluster.client)
     cluster.network.heal()
     return f"all ranges accept writes after {seconds:.1f} s"
@@ -135,7 +135,7 @@ def main() -> None:
     settings = f'repair_after = "{_REPAIR_AFTER_SECONDS}s"'
     with (
         tempfile.TemporaryDirectory(prefix="range-recovery-") as folder,
-        run_zones(Path(folder), raft_multiplier=_DEFAULT_MULTIPLIER, settings=settings) as cluster,
+        run_zones(Path(folder), _DEFAULT_TIMEOUTS, settings=settings) as cluster,
     ):
         for group in _FIRST_GROUPS[1:]:
             send(cluster.client, "PUT", f"/v1/operator/range/split/{group}")
