@@ -28,8 +28,8 @@ from .store_helpers import check, config_entry, coordinates, intention, kv_op, q
 BLOCKS = "087d6bda383b70e39d687ecd427e1a83799c0e63b901eb513b37163dc4531ffb"
 SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
 SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
-RANGE_BLOCKS = "fe64490f4ebbacd4c66c526babeb9cec75f47e797f726f7027e3f243d4dc8eb9"
-RANGE_SNAPSHOTS = "054f11951de8730d8e9d69f8f177b571a272b1702f12a26b91bc1cd08afe62d6"
+RANGE_BLOCKS = "10e9f66f73603fd5ad146b3b781865c481075cf609a36d5c4b2399be902cdb90"
+RANGE_SNAPSHOTS = "41c155d09780767f937442892234a940b6304ec078b8b31a6dcf7dd5476a3964"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
@@ -79,6 +79,7 @@ RANGE_LOG: list[list[c.Command]] = [
     [ranges.Load(BACK, 1, CHUNK)],
     [ranges.Own(4, 1, 200)],
     [RemoveRetired(300), Retire("v/")],
+    [ranges.Reconcile("v/", ranges.MoveStatus(), Ownership(False, (OUT.span,)), ranges.MoveStatus(move_id=5))],
 ]
 """Commands of ranges. They have a log of their own, so that the digests above show that a state without ranges is unchanged."""
 

@@ -232,6 +232,7 @@ def _confirm(args: Arguments, row: RangeStatus) -> None:
         raise CommandError("Error recovering range: -format=json allows no confirmation, so -yes is required")
     print(escape_unprintable(f'Range {row.id} has the keys from "{row.start}". Its state is: {row.state}.'))
     print("It will continue from the surviving replica with the newest log. Writes that only the others have stored are lost.")
+    print("So are keys that moved into the range after that replica had failed. The log of its server then names their span.")
     print(f'Type "{_CONFIRMATION}" if the other replicas will never return: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")

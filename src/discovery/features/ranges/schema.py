@@ -232,6 +232,18 @@ class Drop(msgspec.Struct, array_like=True, tag=68, frozen=True):
     move_id: int
 
 
+class Reconcile(msgspec.Struct, array_like=True, tag=76, frozen=True):
+    """Replacement of the ownership and the status of a recovered range, if it still has `expected`. The result tells if it had.
+
+    The range removes the rows that it no longer owns, and serves those that it has loaded for a span that it now owns.
+    """
+
+    prefix: str
+    expected: MoveStatus
+    ownership: Ownership
+    status: MoveStatus
+
+
 # --- Other commands of a group ----------------------------------------------------------------------------------------
 
 
@@ -273,7 +285,7 @@ class SetMaxSize(msgspec.Struct, array_like=True, tag=73, frozen=True):
 
 COMMANDS: Final = (
     SetTable, Publish, Begin, Load, Freeze, Abort, Release, Own, Drop, RaiseIndex, DeletePart, WithSessions, EndSession,
-    SetMaxSize,
+    SetMaxSize, Reconcile,
 )  # fmt: skip
 
 # --- Snapshots --------------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from discovery.features.ranges.leader_schema import HAND_OVER
+from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import SetMaxSize
@@ -15,6 +16,7 @@ from discovery.model import commands as c
 from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
 from discovery.server.access.call import SERVERS_ONLY
+from discovery.telemetry import fields
 
 from . import moves
 from .link import LeaderLink
@@ -30,6 +32,7 @@ def install(group: RangeGroup) -> None:
 
     link = LeaderLink(group.range_id, group, call)
     moves.install(link, lambda: host.table, host.wait_for_table)
+    link.add_duty("recovery", partial(_reconcile, group, link))
     link.add_duty("membership", members.follow_table)
     link.add_duty("sessions", partial(_follow_sessions, group, link))
     link.add_duty("size limit", partial(_follow_max_size, group))
@@ -45,6 +48,18 @@ async def _prepare(group: RangeGroup, link: LeaderLink, command: c.KV | c.Txn) -
         raise InvalidRequest("Invalid transaction: a range stores only keys. Send operations on the catalog to a server.")
     await group.replica.finish_entry()
     return await prepare_locks(link, command)
+
+
+async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
+    while not group.is_recovering:
+        await group.host.wait_for_table()
+    await group.replica.finish_entry()
+    for span in await reconcile(link, group.host.table):
+        group.log.error(
+            "recovered range lacks keys that moved into it after its replica had failed; restore a backup to get them back",
+            extra=fields(start=span.start, end=span.end),
+        )
+    group.is_reconciled = True
 
 
 async def _follow_sessions(group: RangeGroup, link: LeaderLink) -> None:

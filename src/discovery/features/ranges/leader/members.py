@@ -37,7 +37,7 @@ class Members:
         replica, store = self._replica, self._group.store
         return ReplicaReport(
             id=self._group.replica_id,
-            is_leader=replica.leader_ready,
+            is_leader=replica.leader_ready and not self._group.is_recovering,
             term=replica.term,
             last_term=replica.term_at(replica.last_index),
             last_index=replica.last_index,

@@ -75,6 +75,13 @@ class RangeGroup(GroupContext):
     """Adds the copies of sessions to the locks and transactions of clients. The leader's duties set it."""
     report: Callable[[], ReplicaReport] = field(init=False)
     """Returns the state of this replica for the controller. The leader's duties set it."""
+    is_reconciled: bool = False
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether this is the survivor of a recovery, and may still own keys that another group serves."""
+        row = None if self.is_reconciled else self.host.table.find_range(self.range_id)
+        return row is not None and row.recovery == self.replica_id and not row.phase
 
 
 class _NoForwarding:

@@ -23,7 +23,7 @@ from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
 
 from ..backup_schema import OPEN_VIEW
-from ..leader_schema import HAND_OVER
+from ..leader_schema import HAND_OVER, MOVE_STEP
 from .calls import PROBE, bind_method, encode_error, split_method
 from .group import RunningReplica
 
@@ -124,6 +124,8 @@ class Port:
             raise NoLeader("the replica does not run")
         if method is not PROBE and getattr(request, "allow_stale", False) and not replica.is_voter:
             raise NoLeader("the replica is not a voter")
+        if replica.group.is_recovering and method not in (PROBE, MOVE_STEP):
+            raise NoLeader("its recovery waits for the other group of a move")
         return replica, method
 
     async def _execute(self, bound: Method[Any, Any], request: Any) -> object:

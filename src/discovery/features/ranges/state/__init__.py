@@ -5,6 +5,7 @@ have the two sides of a move, and `table.py` has the range table.
 """
 
 from collections.abc import Iterator, Mapping
+from functools import reduce
 from typing import Any, Self
 
 from discovery.features.ranges import schema as s
@@ -104,6 +105,7 @@ class State(FeatureState):
             s.Release: self._source.release,
             s.Own: self._target.own,
             s.Drop: self._drop,
+            s.Reconcile: self._reconcile,
             s.RaiseIndex: self._raise_index,
             s.DeletePart: self._delete_part,
             s.WithSessions: self._write_with_sessions,
@@ -152,6 +154,23 @@ class State(FeatureState):
             self._owner.move = None
             self._owner.set_phase(command.move_id, 0, s.DROPPED)
         return self.status
+
+    def _reconcile(self, command: s.Reconcile) -> Steps[bool]:
+        owner, status = self._owner, command.status
+        if self.status != command.expected or owner.ownership.is_main:
+            return False
+        self.changes.index = max(self.changes.index, status.index + 1)
+        if owner.move and self.status.phase in (s.LOADING, s.LOADED) and not command.ownership.lacks_span(owner.move.span):
+            yield from self._target.own_loaded_rows(owner.move.span)
+        if status != command.expected:
+            yield from self._end_attempt()
+            owner.move = None
+            owner.set_phase(status.move_id, status.attempt, status.phase)
+        for span in reduce(Ownership.remove, command.ownership.spans, owner.ownership).spans:
+            yield from self._source.remove_rows(span)
+        owner.ownership = command.ownership
+        self._core.kv.record_transfer(command.prefix)
+        return True
 
     def _raise_index(self, command: s.RaiseIndex) -> int:
         self.changes.index = max(self.changes.index, command.index)

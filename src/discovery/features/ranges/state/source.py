@@ -60,13 +60,16 @@ class Source:
             owner.ownership = owner.ownership.remove(move.span)
             owner.set_phase(move.id, command.attempt, RELEASED)
             owner.take_sessions()
-            for removed in self._kv.remove_between(move.span.start, move.span.end):
-                if not owner.ownership.is_main:
-                    owner.size -= sum(map(entry_size, removed))
-                yield
+            yield from self.remove_rows(move.span)
             self._kv.record_transfer(move.prefix)
             yield from self._forget_changes()
         return owner.status
+
+    def remove_rows(self, span: Span) -> Steps[None]:
+        for removed in self._kv.remove_between(span.start, span.end):
+            if not self._owner.ownership.is_main:
+                self._owner.size -= sum(map(entry_size, removed))
+            yield
 
     def _forget_changes(self) -> Steps[None]:
         while self._owner.changed_keys:

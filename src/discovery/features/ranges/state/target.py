@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from discovery.features.ranges.schema import LOADED, LOADING, OWNED, Chunk, Move, MoveStatus, Own
+from discovery.features.ranges.spans import Span
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
 from discovery.state.ordered_map import OrderedMap
@@ -63,6 +64,19 @@ class Target:
         while self.rows.remove_some_under(""):
             yield
         self.size, self._locked_keys, self._owner.delays = 0, set(), []
+
+    def own_loaded_rows(self, span: Span) -> Steps[None]:
+        """Serve what has been loaded, because a recovery has lost the `Own` of this move, and perhaps the last chunks."""
+        owner, status, highest = self._owner, self._owner.status, 0
+        for key in self.rows.keys_between(span.start, span.end):
+            row = self.rows.rows[key]
+            highest = max(highest, row.modify_index)
+            if row.session and row.session not in owner.sessions.rows:
+                # Only the last chunk has the sessions. A lock without a copy would never be released.
+                owner.sessions.put(row.session, Session(id=row.session))
+            yield
+        owner.status = replace(status, phase=LOADED)
+        yield from self.own(Own(status.move_id, status.attempt, highest))
 
     def own(self, command: Own) -> Steps[MoveStatus]:
         owner, move, kv, changes = self._owner, self._owner.move, self._core.kv, self._core.changes
