@@ -24,12 +24,15 @@ class Vault:
         self.token = self.key = ""
         self.process: subprocess.Popen[bytes] | None = None
         self._file = folder / f"vault-{self.address}.json"
+        self.log_file = self._file.with_suffix(".log")
         listener = {"tls_cert_file": tls[0], "tls_key_file": tls[1]} if tls else {"tls_disable": "true"}
         settings = {
             "storage": storage or {"file": {"path": str(folder / f"vault-{self.address}")}},
             "listener": {"tcp": {"address": f"{self.address}:8200", **listener}},
             "api_addr": self.url,
             "disable_mlock": True,
+            # Each read must reach the storage.
+            "disable_cache": True,
         }
         self._file.write_text(json.dumps(settings))
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -37,7 +40,7 @@ class Vault:
 
     def start(self) -> None:
         """Start the process, and wait until it responds. It is sealed."""
-        with self._file.with_suffix(".log").open("ab") as log:
+        with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(["vault", "server", f"-config={self._file}"], stdout=log, stderr=log)
         until(lambda: self.call("GET", "sys/seal-status"), "Vault to respond")
 
