@@ -14,6 +14,7 @@ import contextvars
 import gc
 import json
 import os
+import runpy
 import sys
 import threading
 import time
@@ -26,6 +27,7 @@ from typing import Any, Final, TypeVar
 import uvloop
 
 from discovery.__main__ import main
+from discovery.daemon.children.supervisor import Supervisor
 from discovery.http.connection.connection import EncodedResponse, Response
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.server import HttpServer
@@ -37,6 +39,7 @@ _SAMPLE_PAUSE: Final = 0.003
 _SAMPLED_FRAMES: Final = 3
 _LONG_COLLECTION: Final = 0.02
 _SOURCE: Final = f"{os.sep}discovery{os.sep}"
+_RANGE_PROCESS: Final = "discovery.features.ranges.process"
 _request: Final[contextvars.ContextVar[str]] = contextvars.ContextVar("request", default="")
 
 
@@ -96,7 +99,7 @@ class CallbackTrace:
             "time": time.time(),
             "seconds": seconds,
             "request": handle._context.get(_request) or "",
-            "callback": _describe(callback),
+            "callback": ("range process: " if "CALLBACK_RANGES" in os.environ else "") + _describe(callback),
             "garbage_collection": round(self._collection * 1000),
             "stack": [self._visited, *(where for _, where in samples[:_SAMPLED_FRAMES])],
         }
@@ -175,7 +178,25 @@ def _run_on_asyncio(work: Coroutine[Any, Any, T], **_: Any) -> T:
     return asyncio.run(work)
 
 
+def _trace_range_processes() -> None:
+    """Let the agent start this module in place of its range processes. They write to the same file."""
+    create = Supervisor.__init__
+
+    def create_traced(supervisor: Supervisor, *arguments: Any) -> None:
+        create(supervisor, *arguments)
+        if supervisor._module == _RANGE_PROCESS:
+            supervisor._module = __spec__.name
+            supervisor._environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "CALLBACK_RANGES": "1"}
+
+    supervisor_class: Any = Supervisor
+    supervisor_class.__init__ = create_traced
+
+
 if __name__ == "__main__":
     loop_module: Any = uvloop
     loop_module.run = _run_on_asyncio
-    sys.exit(main())
+    if "CALLBACK_RANGES" in os.environ:
+        runpy.run_module(_RANGE_PROCESS, run_name="__main__")
+    else:
+        _trace_range_processes()
+        sys.exit(main())
