@@ -102,8 +102,8 @@ def test_each_key_has_one_owner_after_a_recovery_and_missing_keys_are_reported(l
             continue
         incomplete = groups.run(reconcile(groups.lead(lost), groups.table))
         reports += bool(incomplete)
-        for group, command in late:
-            groups.run(groups.network.groups[group].propose(command))
+        for target, command in late:
+            groups.run(groups.network.groups[target].propose(command))
         assert all(len(groups.list_owners(key)) <= 1 for key in KEYS), kept
         for move in groups.table.moves:
             groups.run(drive_move(groups.lead(move.target), move))
