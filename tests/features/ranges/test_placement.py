@@ -8,6 +8,7 @@ import pytest
 
 from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.logic import actions, declarations, status
+from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.model.errors import InvalidRequest, NotFound
 
@@ -199,6 +200,26 @@ def test_new_range_is_refused_when_the_processes_are_full(monkeypatch: pytest.Mo
         model.create("other/")
     with pytest.raises(InvalidRequest, match=error):
         declarations.set_boundary(model.survey, "tenants/b/", is_kept=True)
+
+
+def test_ranges_that_have_no_servers_yet_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "MAX_REPLICAS_PER_PROCESS", 2)
+    model = Model("abc")
+    for prefix in ("a/", "b/", "tenants/"):
+        model.create(prefix, depth=1)
+    for _repetition in range(2):
+        model.table = declarations.set_boundary(model.survey, "tenants/b/", is_kept=True)
+    with pytest.raises(InvalidRequest, match="which is the limit"):
+        model.create("c/")
+    with pytest.raises(InvalidRequest, match="which is the limit"):
+        declarations.set_boundary(model.survey, "tenants/c/", is_kept=True)
+    model.settle()
+    assert (len(model.table.ranges), list_blocked_prefixes(model.survey)) == (4, [])
+
+
+def test_split_beyond_the_limit_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "MAX_REPLICAS_PER_PROCESS", 1)
+    assert list_blocked_prefixes(start_tenants("abc", 20).survey) == ["t/"]
 
 
 def test_update_and_delete_need_the_exact_prefix() -> None:

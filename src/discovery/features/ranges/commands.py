@@ -17,7 +17,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.config.sizes import format_size, parse_size
 
-from .control import DEFAULT_REPLICAS, READY, PrefixStatus, RangeList, RangeStatus
+from .control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus
 
 _PATH: Final = "/v1/operator/range"
 _POLL_SECONDS: Final = 0.25
@@ -115,7 +115,9 @@ def _delete(args: Arguments) -> None:
 
     def describe_rest() -> str:
         status = _read_list(client)
-        return _describe_ranges(status, prefix) if _find_prefix(status, prefix) else ""
+        found = _find_prefix(status, prefix)
+        # In any other state, it has been deleted and created again.
+        return _describe_ranges(status, prefix) if found and found.state == DELETING else ""
 
     with error_context("Error deleting range"):
         client.delete(f"{_PATH}/prefix/{prefix}")

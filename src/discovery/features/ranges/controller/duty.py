@@ -9,10 +9,11 @@ from discovery.features.ranges.control import RangeList
 from discovery.features.ranges.leader.link import CallGroup
 from discovery.features.ranges.leader_schema import HAND_OVER, HandOverRequest
 from discovery.features.ranges.logic import status
-from discovery.features.ranges.logic.actions import remove_range
+from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, remove_range
 from discovery.features.ranges.logic.group_leader import GroupLeader
 from discovery.features.ranges.logic.moves import cancel_move
 from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
+from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.logic.survey import RangeView, Survey
 from discovery.features.ranges.schema import RangeTable, SetTable
 from discovery.features.ranges.spans import MAIN
@@ -40,6 +41,7 @@ class Controller:
         self._link = link
         self._call_range = call_range
         self._next_transfer = 0.0
+        self._blocked_prefixes: set[str] = set()
         self._log = server.log.getChild("ranges")
         self.reports = Reports(server)
         server.add_leader_task(self._run)
@@ -76,6 +78,7 @@ class Controller:
                 await self.reports.collect()
                 await self._cancel_needless_move()
                 await self._take_actions()
+                self._warn_of_blocked_prefixes()
                 await self._balance_leaders()
                 if (latest := self.reports.get_survey().table.index) != index:
                     index, changed_at = latest, time.monotonic()
@@ -88,6 +91,16 @@ class Controller:
         while action := choose_action(self.reports.get_survey()):
             if await self._server.propose(SetTable(action.table)):
                 self._log.info(action.event, extra=fields(**action.details))
+
+    def _warn_of_blocked_prefixes(self) -> None:
+        blocked = set(list_blocked_prefixes(self.reports.get_survey()))
+        for prefix in sorted(blocked - self._blocked_prefixes):
+            self._log.warning(
+                "range cannot be created or split, because too many servers are down, drained or at their limit for replicas; "
+                "start or add servers, or raise ranges.processes",
+                extra=fields(prefix=prefix, replicas_per_process=MAX_REPLICAS_PER_PROCESS),
+            )
+        self._blocked_prefixes = blocked
 
     async def _balance_leaders(self) -> None:
         survey = self.reports.get_survey()

@@ -30,13 +30,13 @@ def list_candidates(survey: Survey, replicas: Iterable[RangeReplica]) -> list[Se
     return [
         server
         for server in survey.servers.values()
-        if server.is_up and server.id not in taken and not survey.is_vacated(server.id) and not is_full(survey, server)
+        if server.is_up and server.id not in taken and not survey.is_vacated(server.id) and count_free_replicas(survey, server)
     ]
 
 
-def is_full(survey: Survey, server: ServerView) -> bool:
-    """Return whether a server has reached its limit for replicas."""
-    return survey.replica_counts[server.id] >= server.processes * MAX_REPLICAS_PER_PROCESS
+def count_free_replicas(survey: Survey, server: ServerView) -> int:
+    """Return how many more replicas a server can take until it reaches its limit."""
+    return max(0, server.processes * MAX_REPLICAS_PER_PROCESS - survey.replica_counts[server.id])
 
 
 def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:

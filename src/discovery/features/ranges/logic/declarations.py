@@ -11,7 +11,7 @@ from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 
-from .actions import MAX_REPLICAS_PER_PROCESS, is_full, put_prefix, put_range
+from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix, put_range
 from .survey import RangeView, ServerView, Survey, count_spare_voters
 
 REPLICA_COUNTS: Final = (3, 5, 7)
@@ -38,8 +38,9 @@ def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
     )
     prefix = _complete_settings(prefix)
     _require_servers(survey, prefix.replicas)
-    _require_capacity(survey, prefix)
-    return replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
+    table = replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
+    _require_capacity(survey, table)
+    return table
 
 
 def update_prefix(survey: Survey, request: UpdateRequest) -> RangeTable:
@@ -70,12 +71,12 @@ def set_boundary(survey: Survey, key: str, *, is_kept: bool) -> RangeTable:
     if key != group:
         raise InvalidRequest(f'"{key}" is inside the key group "{group}", which cannot be divided. Pass "{group}".')
     _validate_text(key)
-    if is_kept and not any(row.span and row.span.start == key for row in survey.table.ranges):
-        _require_capacity(survey, prefix)
     boundaries = {*prefix.boundaries, key} if is_kept else set(prefix.boundaries) - {key}
     if len(boundaries) > MAX_BOUNDARIES:
         raise InvalidRequest(f'"{prefix.prefix}" was split by hand {MAX_BOUNDARIES} times. Cancel one of these splits first.')
-    return put_prefix(survey.table, replace(prefix, boundaries=tuple(sorted(boundaries))))
+    table = put_prefix(survey.table, replace(prefix, boundaries=tuple(sorted(boundaries))))
+    _require_capacity(survey, table)
+    return table
 
 
 def set_draining(survey: Survey, server_id: str, *, is_draining: bool) -> RangeTable:
@@ -134,14 +135,29 @@ def _require_servers(survey: Survey, count: int) -> None:
         )
 
 
-def _require_capacity(survey: Survey, prefix: RangedPrefix) -> None:
-    """Refuse a new range if too few servers are below their limit for replicas. It can wait for a server that has failed."""
-    full = sorted(server.name for server in survey.servers.values() if is_full(survey, server))
-    if full and len(survey.servers) - len(full) < prefix.replicas:
+def _require_capacity(survey: Survey, table: RangeTable) -> None:
+    """Refuse a table whose new ranges would exceed the servers' limit for replicas. They can wait for a server that has failed."""
+    missing = _list_missing_ranges(table)
+    if len(missing) <= len(_list_missing_ranges(survey.table)):
+        return
+    # A server takes at most one replica of each range.
+    shares = {server: min(count_free_replicas(survey, server), len(missing)) for server in survey.servers.values()}
+    full = sorted(server.name for server, share in shares.items() if share < len(missing))
+    if full and sum(shares.values()) < sum(missing):
         raise InvalidRequest(
-            f"A new range needs {prefix.replicas} servers, but these have {MAX_REPLICAS_PER_PROCESS} replicas in each "
+            f"Too few servers can take a new range. These have or await {MAX_REPLICAS_PER_PROCESS} replicas in each "
             f"range process, which is the limit: {', '.join(full)}. Raise ranges.processes on them, or add servers."
         )
+
+
+def _list_missing_ranges(table: RangeTable) -> list[int]:
+    """Return the number of replicas of each range that operators have requested, and that has no servers yet."""
+    missing = []
+    for prefix in table.prefixes:
+        spans = [row.span for row in table.ranges if row.prefix == prefix.prefix]
+        starts = {prefix.prefix, *prefix.boundaries} - {span.start for span in spans if span}
+        missing += [] if prefix.deleting else [prefix.replicas] * (len(starts) - spans.count(None))
+    return missing
 
 
 def _validate_text(name: str) -> None:

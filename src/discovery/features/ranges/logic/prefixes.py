@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from discovery.features.ranges.schema import Move, RangedPrefix, RangeTable
 from discovery.features.ranges.spans import MAIN, Span, span_of
 
-from .actions import Action, add_range, put_prefix, remove_range
+from .actions import Action, add_range, list_candidates, put_prefix, remove_range
 from .survey import RangeView, Survey
 
 _MAX_SPARE_RANGES: Final = 2
@@ -30,6 +30,17 @@ def choose_prefix_action(survey: Survey, prefix: RangedPrefix) -> Action | None:
         or _fill_spare_ranges(survey, prefix, views, _list_splits(survey, prefix, views))
         or _merge(survey, prefix)
     )
+
+
+def list_blocked_prefixes(survey: Survey) -> list[str]:
+    """Return the prefixes that need a first range or a split, for which too few servers can take a replica."""
+    candidates, blocked = len(list_candidates(survey, ())), []
+    for prefix in survey.table.prefixes:
+        if candidates < prefix.replicas and not prefix.deleting:
+            views = survey.list_ranges(prefix.prefix)
+            if not views or (all(view.row.span for view in views) and _list_splits(survey, prefix, views)):
+                blocked.append(prefix.prefix)
+    return blocked
 
 
 def list_small_neighbours(survey: Survey, prefix: RangedPrefix) -> list[tuple[str, RangeView, RangeView]]:
