@@ -10,12 +10,15 @@ import pytest
 from discovery.daemon.client_features import ClientContext
 from discovery.features.ranges import client
 from discovery.features.ranges.process import addresses
+from discovery.features.ranges.process.group_client import GroupClient
+from discovery.features.ranges.routing import key_router
 from discovery.features.ranges.routing_schema import ROUTES, RoutesReply
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
 from discovery.features.ranges.spans import Span
 from discovery.model import methods
-from discovery.model.errors import OutcomeUnknown
+from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.methods import Method
+from discovery.model.requests import KeyRequest
 from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
@@ -45,7 +48,8 @@ class Agent:
         if method is ROUTES:
             return await asyncio.Future() if request.min_query_index else RoutesReply(index=1, table=TABLE)
         self.forwarded.append(request)
-        return True
+        # It holds a read, as a server does while a range has no leader.
+        return True if method.write or request.min_query_index else await asyncio.Future()
 
     async def wait_for_direct_route(self) -> None:
         await until(lambda: self.key_router and self.key_router.takes(methods.KVS_APPLY, WRITE), "the route to the range")
@@ -69,5 +73,30 @@ async def test_requests_pass_through_a_server_while_the_leader_is_unreachable(ri
         with pytest.raises(OutcomeUnknown):
             await agent.key_router.call(methods.KVS_APPLY, WRITE)
         assert (agent.forwarded, leader.executed) == ([WRITE], [WRITE])
+    finally:
+        await tasks.cancel_all()
+
+
+@pytest.mark.parametrize("kind", ["single", "batched", "blocking"])
+async def test_read_does_not_wait_twice_for_a_range(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_late(*_arguments: object) -> None:
+        await asyncio.sleep(0.05)
+        raise NoLeader("range 7 has no leader")
+
+    monkeypatch.setattr(GroupClient, "call", fail_late)
+    monkeypatch.setattr(key_router, "_MIN_REPEAT_SECONDS", 0.01)
+    agent, tasks, request = Agent(), BackgroundTasks(), KeyRequest(key="a")
+    tasks.spawn(client.run(cast(ClientContext, agent)))
+    try:
+        await agent.wait_for_direct_route()
+        async with asyncio.timeout(50):
+            if kind == "single":
+                with pytest.raises(NoLeader, match="range 7"):
+                    await agent.key_router.call(methods.KVS_GET, request)
+            elif kind == "batched":
+                assert "range 7" in str(*await agent.key_router.call_many(methods.KVS_GET, [request]))
+            else:
+                assert await agent.key_router.call(methods.KVS_GET, KeyRequest(key="a", min_query_index=1, max_query_time=10**9))
+                assert cast(KeyRequest, agent.forwarded[0]).max_query_time < 10**9
     finally:
         await tasks.cancel_all()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.ranges.process import group_client
 from discovery.features.ranges.process.calls import PROBE, bind_method, decode_error, encode_error
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.model import methods
@@ -119,6 +120,25 @@ async def test_only_a_read_is_repeated_after_its_leader_fails(rig: Rig, is_write
         await first.listener.close()
     (outcome,) = await asyncio.wait_for(asyncio.gather(call, return_exceptions=True), 50)
     assert (type(outcome), len(second.executed)) == ((OutcomeUnknown, 0) if is_write else (IndexedDirEntries, 1))
+
+
+async def test_one_search_ends_a_read_while_all_replicas_are_suspended(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, unanswered = rig.elect(0), []
+
+    async def probe(_range_id: int, _is_stale: bool, address: Address) -> None:
+        if leader.executed:
+            unanswered.append(address)
+            await asyncio.sleep(0.3)
+        if leader.executed or address != rig.addresses[0]:
+            raise NoLeader("no reply")
+
+    monkeypatch.setattr(rig.client, "_probe", probe)
+    monkeypatch.setattr(group_client, "_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(group_client, "_GIVE_UP_SECONDS", 0.5)
+    leader.before_reply = asyncio.Event().wait
+    with pytest.raises(NoLeader, match="range 7 has no leader"):
+        await rig.client.call(RANGE, methods.KVS_GET, KeyRequest(key="a"))
+    assert unanswered == [rig.addresses[0], *rig.addresses]
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ cannot reach the leader of a range.
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
 from .process.calls import PROBE
-from .routing.key_router import AgentGroups, RangeRouter
+from .routing.key_router import AgentGroups, RangeRouter, repeat_in_time
 from .routing_schema import ROUTES, RoutesRequest
 from .schema import RangeTable
 from .spans import MAIN
@@ -37,6 +38,7 @@ class _ClientGroups(AgentGroups):
         super().__init__(lambda: self._complete, client.call_unmetered, client.dialer, client.members, client.options.datacenter)
         self._complete = self._reachable = RangeTable()
         self._unreachable: set[int] = set()
+        self._hold_seconds = client.options.performance.rpc_hold_timeout
         self._tasks = BackgroundTasks()
 
     @property
@@ -54,17 +56,29 @@ class _ClientGroups(AgentGroups):
         await self.ranges.close()
 
     async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
+        started = self.now()
         try:
             return await super().call(group, method, request)
         except NoLeader as error:
             if group == MAIN:
                 raise
-            if group not in self._unreachable and self._complete.find_range(group):
-                _log.info("requests for a range pass through a server until its leader replies", extra=fields(error=error))
-                self._unreachable.add(group)
-                self.set_table(self._complete)
-                self._tasks.spawn(self._wait_for_leader(group))
-        return await super().call(MAIN, method, request)
+            self._avoid(group, error)
+            failure = error
+        waited = self.now() - started
+        return await repeat_in_time(self._call_main, method, request, failure, waited=waited, hold_seconds=self._hold_seconds)
+
+    async def call_many(self, range_id: int, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        outcomes = await super().call_many(range_id, method, requests)
+        if failure := next((each for each in outcomes if isinstance(each, NoLeader)), None):
+            self._avoid(range_id, failure)
+        return outcomes
+
+    def _avoid(self, range_id: int, error: NoLeader) -> None:
+        if range_id not in self._unreachable and self._complete.find_range(range_id):
+            _log.info("requests for a range pass through a server until its leader replies", extra=fields(error=error))
+            self._unreachable.add(range_id)
+            self.set_table(self._complete)
+            self._tasks.spawn(self._wait_for_leader(range_id))
 
     async def _wait_for_leader(self, range_id: int) -> None:
         while self._complete.find_range(range_id):

@@ -136,7 +136,7 @@ def _require_servers(survey: Survey, count: int) -> None:
 
 
 def _require_capacity(survey: Survey, table: RangeTable) -> None:
-    """Refuse a table whose new ranges would exceed the servers' limit for replicas. They can wait for a server that has failed."""
+    """Refuse a table whose new ranges would exceed the limit for replicas. They can wait for a server that has failed."""
     missing = _list_missing_ranges(table)
     if len(missing) <= len(_list_missing_ranges(survey.table)):
         return

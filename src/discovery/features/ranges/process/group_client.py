@@ -6,6 +6,7 @@ again while calls wait, and ends them if another replica has taken over.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -78,7 +79,7 @@ class GroupClient:
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
         target = self._get_target(range_id, method, requests[0])
-        address = target.address
+        address, started = target.address, time.monotonic()
         if not address:
             return await replace_outcomes(
                 [None] * len(requests), {position: self.call(range_id, method, each) for position, each in enumerate(requests)}
@@ -94,6 +95,8 @@ class GroupClient:
                 outcome = outcomes[position] = target.report_failure(address, outcome, is_write=method.write)
             if isinstance(outcome, SendAlone):
                 repeated[position] = self._call(self._send_alone, range_id, method, requests[position])
+            elif isinstance(outcome, NoLeader) and target.search_failed_at > started:
+                outcomes[position] = target.explain_absence()
             elif isinstance(outcome, NoLeader):
                 repeated[position] = self.call(range_id, method, requests[position])
         return await replace_outcomes(outcomes, repeated) if repeated else outcomes
@@ -111,6 +114,7 @@ class GroupClient:
                     failure = target.report_failure(address, error, is_write=method.write)
                 if not isinstance(failure, NoLeader):
                     raise failure
+                has_failed = has_failed or target.search_failed_at > started
                 if is_blocking(request) or not has_failed:
                     # The wait for a leader begins only now.
                     deadline += time.monotonic() - started
@@ -119,7 +123,7 @@ class GroupClient:
                     has_failed = True
                     continue
             if time.monotonic() >= deadline:
-                raise NoLeader(f"range {range_id} has no leader: {target.failure}")
+                raise target.explain_absence()
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _send_alone(self, address: Address, method: Method[Any, Any], request: Any) -> Awaitable[Any]:
@@ -165,6 +169,8 @@ class _Target:
         self.address = Address("")
         self.failure = ""
         """Why the last search or call has failed."""
+        self.search_failed_at = -math.inf
+        """Monotonic time at which a search last found no replica."""
         self._search: asyncio.Task[Address] | None = None
         self._calls: dict[asyncio.Timeout, tuple[Address, float, float]] = {}
         """Waiting calls, each with its address, the time of its start, and the seconds between two checks for it."""
@@ -193,7 +199,12 @@ class _Target:
                 return outcome
             reasons.append(outcome.reason)
         self.address, self.failure = Address(""), "; ".join(sorted(reasons)) or "none of its replicas is known"
+        self.search_failed_at = time.monotonic()
         return self.address
+
+    def explain_absence(self) -> NoLeader:
+        """Return the error for a call that has found no replica."""
+        return NoLeader(f"range {self._range_id} has no leader: {self.failure}")
 
     def report_failure(self, address: Address, error: RpcError | NoReply, *, is_write: bool) -> DiscoveryError:
         """Return the error for the caller, which is `NoLeader` if the request may be sent again. Forget a failed replica."""
@@ -243,7 +254,8 @@ class _Target:
             await self._probe(address)
         except NoLeader:
             if (successor := await self.find()) != address:
-                started_before = now if successor else now - _GIVE_UP_SECONDS
+                # Probes of suspended replicas take seconds, which count.
+                started_before = now if successor else min(now, time.monotonic() - _GIVE_UP_SECONDS)
                 for limit, (called, started, _) in list(self._calls.items()):
                     if called == address and started <= started_before:
                         del self._calls[limit]

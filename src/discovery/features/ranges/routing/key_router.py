@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Final
 
 from discovery.features.ranges import routing_schema as s
@@ -17,6 +18,7 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_
 from discovery.model.feature import KeyRead
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
+from discovery.model.query import is_blocking, reduce_wait
 from discovery.model.server_members import Member
 from discovery.tasks import cancel_task, replace_outcomes, start_task
 from discovery.transport.dialer import Dialer
@@ -25,8 +27,24 @@ from discovery.transport.rpc.server import caller
 _RANGE_HOLD_SECONDS: Final = 0.5
 """Time for which a call waits for the leader of a range, before the router looks at the table again."""
 _OPTIONAL_SECONDS: Final = 1.0
+_MIN_REPEAT_SECONDS: Final = 2.0
 _SERVER_LIST_SECONDS: Final = 1.0
 """Time for which the addresses of the servers are cached. To find them among all members takes long."""
+
+
+async def repeat_in_time(
+    execute: Execute, method: Method[Any, Any], request: Any, failure: DiscoveryError, *, waited: float, hold_seconds: float
+) -> Any:
+    """Execute a request that has ended with `failure` after `waited` seconds. Raises `DiscoveryError`.
+
+    `execute` would wait for a leader for the whole hold time again. A read is thus abandoned earlier, which does no harm.
+    """
+    is_late = waited > _MIN_REPEAT_SECONDS and isinstance(failure, NoLeader) and not method.write and not is_blocking(request)
+    try:
+        async with asyncio.timeout(max(hold_seconds - waited, _MIN_REPEAT_SECONDS) if is_late else None):
+            return await execute(method, reduce_wait(request, waited))
+    except TimeoutError:
+        raise failure from None
 
 
 class AgentGroups:
@@ -67,6 +85,10 @@ class AgentGroups:
     async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
         return await (self._call_main(method, request) if group == MAIN else self.ranges.call(group, method, request))
 
+    async def call_many(self, range_id: int, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        """Execute requests in one range. Return the reply or the `DiscoveryError` of each."""
+        return await self.ranges.call_many(range_id, method, requests)
+
     async def call_all(self, calls: Sequence[Call]) -> list[Any]:
         return list(await asyncio.gather(*map(self._start, calls)))
 
@@ -99,7 +121,8 @@ class RangeRouter:
 
     def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide, key_reads: Sequence[KeyRead] = ()) -> None:
         self.methods: Final[frozenset[str]] = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))
-        self._ranges = groups.ranges
+        self._groups = groups
+        self._hold_seconds = hold_seconds
         self._router = Router(groups, hold_seconds, divide, key_reads)
 
     def find_group(self, key: str) -> int:
@@ -123,6 +146,8 @@ class RangeRouter:
         if not group or groups.count(group) < len(groups):
             # Single calls are batched too, at a higher cost.
             return list(await asyncio.gather(*(self.call(method, each) for each in requests), return_exceptions=True))
-        outcomes = await self._ranges.call_many(group, method, requests)
+        started = self._groups.now()
+        outcomes = await self._groups.call_many(group, method, requests)
         failed = [position for position, each in enumerate(outcomes) if isinstance(each, NoLeader) or is_moved(each)]
-        return await replace_outcomes(outcomes, {position: self.call(method, requests[position]) for position in failed})
+        repeat = partial(repeat_in_time, self.call, method, waited=self._groups.now() - started, hold_seconds=self._hold_seconds)
+        return await replace_outcomes(outcomes, {each: repeat(requests[each], outcomes[each]) for each in failed})
