@@ -1,4 +1,4 @@
-"""One browser and two agents for the tests of this folder."""
+"""One browser and the agents for the tests of this folder."""
 
 import shutil
 import subprocess
@@ -12,6 +12,7 @@ from tests.namespaces import package_registries
 
 from .browser import ROOT, Tab
 from .example import fail_database, fill_shop
+from .example_mesh import fill_mesh
 
 _TIMEOUT_MS = 60_000
 _FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]
@@ -57,6 +58,14 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         fill_shop(server)
         with run_agent(folder, "db-03", f"-retry-join={server.address}") as database:
             fail_database(server, database)
+        yield server
+
+
+@pytest.fixture(scope="package")
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Return an agent with the example of a service mesh, which tests must not change."""
+    with run_agent(tmp_path_factory.mktemp("mesh"), "server-1", "-dev", "-log-level=info") as server:
+        fill_mesh(server)
         yield server
 
 
