@@ -12,6 +12,7 @@ from tests.namespaces import package_registries
 
 from .browser import ROOT, Tab
 from .example import fail_database, fill_shop
+from .past import Past, run_shop_with_past
 from .example_mesh import fill_mesh
 
 _TIMEOUT_MS = 60_000
@@ -67,6 +68,13 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     with run_agent(tmp_path_factory.mktemp("mesh"), "server-1", "-dev", "-log-level=info") as server:
         fill_mesh(server)
         yield server
+
+
+@pytest.fixture(scope="package")
+def past(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Past]:
+    """Return an agent with the example data and five days of history. Tests change only names of their own."""
+    with run_shop_with_past(tmp_path_factory.mktemp("past")) as shop_with_past:
+        yield shop_with_past
 
 
 @pytest.fixture(scope="package")
