@@ -12,8 +12,8 @@ from tests.namespaces import package_registries
 
 from .browser import ROOT, Tab
 from .example import fail_database, fill_shop
-from .past import Past, run_shop_with_past
 from .example_mesh import fill_mesh
+from .past import Past, run_shop_with_past
 
 _TIMEOUT_MS = 60_000
 _FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]
