@@ -316,7 +316,9 @@ def attack(
 @pytest.mark.parametrize("is_process", [False, True])
 def test_no_method_of_ranges_is_open_to_a_client_agent_or_a_stranger(cluster: SecureCluster, is_process: bool) -> None:
     range_id = cluster.wait_until_healthy(PREFIX)["ID"]
-    attacked = {*FEATURE.methods, SERVER_KEY_CHANGES, SERVER_KEY_VALUES, *([HAND_OVER, OPEN_VIEW] if is_process else [])}
+    attacked: set[Method[Any, Any]] = {*FEATURE.methods, SERVER_KEY_CHANGES, SERVER_KEY_VALUES}
+    if is_process:
+        attacked.update((HAND_OVER, OPEN_VIEW))
     # No token permits a method for servers.
     calls = [(each, {"Datacenter": "dc1", "Token": MANAGEMENT if each.servers_only else ""}) for each in sorted(attacked)]
     if is_process:
