@@ -274,7 +274,7 @@ class Agent:
             self.local,
             Control(self),
             self.metrics,
-            settings.http_options(options),
+            settings.http_options(options, self._schema.features),
             identities=AgentIdentities(self.mode.identities, self.tokens, options.node_name),
             access=self.access,
             direct_keys=self.mode.direct_keys,
@@ -604,7 +604,7 @@ class Agent:
         self.logs.set_level(options.log_level)
         self.logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
-        self.http.reconfigure(settings.http_options(options))
+        self.http.reconfigure(settings.http_options(options, self._schema.features))
         self._tokens.configure(settings.token_slots(options))
         self._dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))

@@ -23,7 +23,7 @@ from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
-from discovery.model.feature import Schema
+from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG, RESTORED_FOLDER_TAG
@@ -212,7 +212,7 @@ def snapshot_policy(options: Options) -> SnapshotPolicy:
 # --- HTTP and DNS ----------------------------------------------------------------------------------------------------
 
 
-def http_options(options: Options) -> HttpOptions:
+def http_options(options: Options, features: Sequence[Feature] = ()) -> HttpOptions:
     return HttpOptions(
         **msgspec.structs.asdict(options.http_config),
         limits=options.limits,
@@ -228,6 +228,7 @@ def http_options(options: Options) -> HttpOptions:
         ui_path=re.sub("/+", "/", f"/{options.ui_content_path}/") if options.ui or options.ui_dir else "",
         ui_dir=options.ui_dir,
         ui_service_dashboard=options.ui_config.dashboard_url_templates.get("service", ""),
+        enabled_features=tuple(each.name for each in features if each.is_enabled and each.is_enabled(options)),
     )
 
 

@@ -34,6 +34,8 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     """Folder whose files replace those of the web interface."""
     ui_service_dashboard: str = ""
     """Template for the address of a service's dashboard."""
+    enabled_features: tuple[str, ...] = ()
+    """Names of the features that run in this agent, for the web interface."""
     response_cache_entries: int = 16384
     """Maximum number of encoded responses in the cache of the fast path. 0 disables the cache."""
     response_cache_bytes: int = 32 * KIB * KIB

@@ -14,6 +14,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `validation.py` | `validate(options, errors)`: checks of its configuration | if one of `validated_keys` is set                |
 | `settings.py` | `adjust(settings)`: settings from its own files           | if `adjusting_key` is set                         |
 | `commands.py` | commands of the program                                   | when called                                       |
+| `static/`     | its pages of the web interface (docs/ui.md)               | by the browser, on demand                         |
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.features.ui.serving import FOLDER
+from discovery.features.ui.serving import FEATURES_FOLDER
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")
@@ -65,20 +65,25 @@ def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
 def read_assets(agent: Agent, encoding: str) -> dict[str, bytes]:
     """Return the page, and all code, styles and fonts by name."""
     page = get(agent, "/tools/ui/")[2]
-    prefix = re.findall(r'src="([^"]+)main.js"', page.decode())[0]
-    paths = [path for path in FOLDER.rglob("*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
-    names = [str(path.relative_to(FOLDER)) for path in paths]
+    prefix = re.findall(r'src="([^"]+)ui/static/main.js"', page.decode())[0]
+    paths = [path for path in FEATURES_FOLDER.glob("*/static/**/*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
+    names = [str(path.relative_to(FEATURES_FOLDER)) for path in paths]
     return {"index.html": page} | {name: get(agent, prefix + name, encoding)[2] for name in names}
 
 
-def test_all_code_styles_and_fonts_have_less_than_100_kb(agent: Agent) -> None:
-    assert 0 < sum(map(len, read_assets(agent, "gzip").values())) < 100_000
+def test_first_page_has_less_than_75_kb_and_no_files_of_other_features(agent: Agent) -> None:
+    page = get(agent, "/tools/ui/")[2]
+    paths = re.findall(r'href="([^"]+)"', page.decode())
+    assert all("/ui/static/" in path for path in paths)
+    assert len(page) + sum(len(get(agent, path, "gzip")[2]) for path in paths) < 75_000
 
 
 def test_code_loses_only_comments_and_indentation_and_keeps_its_lines(agent: Agent) -> None:
     assets = read_assets(agent, "identity")
-    for path in (*FOLDER.rglob("*.js"), *FOLDER.rglob("*.css")):
-        for source, sent in zip(path.read_bytes().splitlines(), assets[str(path.relative_to(FOLDER))].splitlines(), strict=True):
+    for path in (*FEATURES_FOLDER.glob("*/static/**/*.js"), *FEATURES_FOLDER.glob("*/static/**/*.css")):
+        for source, sent in zip(
+            path.read_bytes().splitlines(), assets[str(path.relative_to(FEATURES_FOLDER))].splitlines(), strict=True
+        ):
             assert sent == source.lstrip() or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
 
 

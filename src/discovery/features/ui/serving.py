@@ -1,4 +1,8 @@
-"""Serving of the web interface: the files in `static/`, or those of `ui_dir`."""
+"""Serving of the web interface: the files in the folders `static/` of all features, or those of `ui_dir`.
+
+Addresses mirror the folders, so a relative import means the same on disk and in the browser. A feature declares its pages in
+`static/manifest.json`, which docs/ui.md describes.
+"""
 
 import asyncio
 import gzip
@@ -19,7 +23,8 @@ from discovery.http.request.context import RequestContext
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import GZIP_ENCODING, Reply, header
 
-FOLDER: Final = Path(__file__).parent / "static"
+FEATURES_FOLDER: Final = Path(__file__).parents[1]
+_CORE: Final = "ui/static/"
 _PAGE: Final = "index.html"
 _FIRST_ROWS: Final = 100
 """`limit` of the first request of the page Services, enough for a tall screen."""
@@ -53,11 +58,15 @@ class _Files:
     """
 
     def __init__(self) -> None:
-        paths = sorted(path for path in FOLDER.rglob("*") if path.suffix in _CONTENT_TYPES)
-        contents = {path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths}
-        self.page = Template(contents.pop(_PAGE).decode())
+        paths = sorted(path for path in FEATURES_FOLDER.glob("*/static/**/*") if path.suffix in _CONTENT_TYPES)
+        contents = {path.relative_to(FEATURES_FOLDER).as_posix(): _read_asset(path) for path in paths}
+        self.page = Template(contents.pop(_CORE + _PAGE).decode())
+        self.manifests = {
+            path.parents[1].name: msgspec.json.decode(path.read_bytes(), type=dict[str, object])
+            for path in FEATURES_FOLDER.glob("*/static/manifest.json")
+        }
         self.prefix = f"assets/{hashlib.sha256(msgspec.msgpack.encode(contents)).hexdigest()[:12]}/"
-        self.first_modules = ["main.js"]
+        self.first_modules = [f"{_CORE}main.js"]
         """The main module and all that it imports, even indirectly. The page lets the browser request them at once."""
         for module in self.first_modules:
             found = (posixpath.normpath(f"{module}/../{path.decode()}") for path in _IMPORT.findall(contents[module]))
@@ -105,10 +114,14 @@ def _render_page(context: RequestContext) -> bytes:
         "firstRows": _FIRST_ROWS,
         "canWrite": options.can_write(context.request.remote),
         "serviceDashboard": options.ui_service_dashboard,
+        "features": {
+            feature.name: {**_FILES.manifests.get(feature.name, {}), "isEnabled": feature.name in options.enabled_features}
+            for feature in api.schema.features
+        },
     }
     assets = options.ui_path + _FILES.prefix
     return _FILES.page.substitute(
-        assets=assets,
+        core=assets + _CORE,
         parameters=html.escape(msgspec.json.encode(parameters).decode()),
         data_preload=_render_data_preload(context),
         preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.first_modules),

@@ -1,27 +1,17 @@
-/**
- * @file Start of the interface: the bar, the footer, the state of the connection, and the page for each address.
- * The agent combines this module with its imports (`features/ui/modules.py`), so their top-level names must differ.
- */
+/** @file Start of the interface: the bar, the footer, the state of the connection, and the current page. */
 import { readOnlyReason } from "./components/actions.js";
 import { DialogHost, loadDialog, openDialog } from "./components/dialog.js";
-import { Headline, Imported, Shape, useNow } from "./components/page.js";
+import { Headline, Lazy, Shape, useNow } from "./components/page.js";
 import { read, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
 import { duration, unique } from "./core/format.js";
 import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
 import { link, navigate, route, useKeys } from "./core/router.js";
+import { findPage, findSection, SECTIONS } from "./core/sections.js";
 // Letters that follow "/" must reach the search, so it cannot be loaded on demand.
 import { Search } from "./dialogs/search.js";
 import { Services } from "./pages/services.js";
 
 const MAX_SILENCE_MS = 8000;
-const SECTIONS = [
-  { label: "Services", key: "s", segments: ["services"] },
-  { label: "Nodes", key: "n", segments: ["nodes"] },
-  { label: "Keys", key: "k", segments: ["kv"] },
-  { label: "Cluster", key: "c", segments: ["overview", "server-status"] },
-  { label: "Intentions", key: "i", segments: ["intentions"] },
-  ...(agent.hasAcls ? [{ label: "Access", key: "a", segments: ["acls", "tokens"] }] : []),
-];
 
 const hasLeader = new Store(true);
 
@@ -74,8 +64,8 @@ function Bar({ datacenter, section }) {
     "?": () => loadDialog("help"),
   });
   const login = html`<button class="link" onClick=${() => loadDialog("login")}>${token.value ? "Token" : "Log in"}</button>`;
-  const renderSection = ({ label, segments }) => html`
-    <a href=${link(...segments)} aria-current=${segments[0] === section && "page"}>${label}</a>`;
+  const renderSection = (entry) => html`
+    <a href=${link(...entry.segments)} aria-current=${entry === findSection(section) && "page"}>${entry.label}</a>`;
   return html`
     <header class="bar">
       <a class="logo" href=${link("services")}>
@@ -107,23 +97,11 @@ function Footer({ datacenter }) {
     </footer>`;
 }
 
-/** Return the name of the module in `pages/` for the segments after the datacenter. */
-function findPage([section, name, ...rest]) {
-  if (section === "services") return !name ? "services" : rest.length >= 2 && rest[0] !== "intentions" ? "instance" : "service";
-  if (section === "nodes") return name ? "node" : "nodes";
-  const pages = { kv: "keys", overview: "cluster", intentions: "intentions", acls: "access", settings: "settings" };
-  return Object.hasOwn(pages, section) ? pages[section] : undefined;
-}
-
-function LazyPage({ name, ...props }) {
-  return html`<${Imported} module="pages/${name}.js">${(loaded) => html`<${loaded.default} ...${props} />`}<//>`;
-}
-
 function Page({ segments, params }) {
-  const name = findPage(segments.filter(Boolean));
-  if (!name) return html`<${Headline} title="Not found" text="This page does not exist." />`;
-  if (name === "services") return html`<${Services} params=${params} />`;
-  return html`<${LazyPage} key=${name} name=${name} segments=${segments.slice(1)} params=${params} />`;
+  const page = findPage(segments.filter(Boolean));
+  if (!page) return html`<${Headline} title="Not found" text="This page does not exist." />`;
+  if (page.module === "pages/services.js") return html`<${Services} params=${params} />`;
+  return html`<${Lazy} key="${page.feature}/${page.module}" ...${page} props=${{ segments: segments.slice(1), params }} />`;
 }
 
 function App() {

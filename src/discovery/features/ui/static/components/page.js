@@ -118,10 +118,19 @@ export function Loaded({ query, isPart, children: renderData }) {
 }
 
 /** Content that needs a module, which is loaded on demand. The child is a function of its exports. */
-export function Imported({ module, ...props }) {
+export function Imported({ module, isQuiet, ...props }) {
   const query = useLoad(module, () => import(`../${module}`));
+  if (isQuiet && !query.data && !query.error) return null;
   // After an upgrade of the agent, only a new page has the current addresses of the modules.
   return html`<${Loaded} query=${{ ...query, reload: () => location.reload() }} ...${props} />`;
+}
+
+/** Default export of a module in a feature's folder `static/`. `isQuiet`: nothing is shown while the module loads. */
+export function Lazy({ feature, module, props, isPart, isQuiet }) {
+  return html`
+    <${Imported} module="../../${feature}/static/${module}" isPart=${isPart} isQuiet=${isQuiet}>
+      ${(loaded) => html`<${loaded.default} ...${props} />`}
+    <//>`;
 }
 
 /** Advice for a list without items. `needs` is the rule without which the list is always empty. */

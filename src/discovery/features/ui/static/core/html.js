@@ -55,11 +55,20 @@ export function useStore(store) {
 }
 
 /**
- * `canWrite` is false if `allow_write_http_from` excludes the address of the browser.
+ * `canWrite` is false if `allow_write_http_from` excludes the address of the browser. `features` has the manifest of each
+ * feature by its name, with `isEnabled` for the agent that serves the page.
  * @type {{contentPath: string, datacenter: string, node: string, version: string, domain: string, hasAcls: boolean,
- *   canWrite: boolean, firstRows: number, serviceDashboard: string}}
+ *   canWrite: boolean, firstRows: number, serviceDashboard: string, features: Record<string, any>}}
  */
 export const agent = JSON.parse(document.querySelector("meta[name=discovery]").getAttribute("content"));
+
+/** Add a style sheet, and wait for it. A module that is loaded on demand calls this first. */
+export function loadStyle(href) {
+  return new Promise((onload, reject) => {
+    const onerror = () => reject(new Error(`Failed to load ${href}`));
+    document.head.append(Object.assign(document.createElement("link"), { rel: "stylesheet", href, onload, onerror }));
+  });
+}
 
 function createPreference(name, initial) {
   const store = new Store(localStorage.getItem(`discovery.${name}`) ?? initial);

@@ -1,6 +1,7 @@
 /** @file List of the keyboard shortcuts. */
 import { CloseButton, Dialog } from "../components/dialog.js";
 import { html } from "../core/html.js";
+import { SECTIONS } from "../core/sections.js";
 
 const KEYS = {
   "/": "Find a service, node, key or action",
@@ -14,7 +15,7 @@ const KEYS = {
   o: "Show the full output of the check",
   "e n y": "Edit, create, copy",
   "Ctrl+Enter": "Review the edited value",
-  g: "Then s Services, n Nodes, k Keys, c Cluster, i Intentions, a Access",
+  g: `Then ${SECTIONS.map(({ key, label }) => `${key} ${label}`).join(", ")}`,
 };
 
 export default function Help() {

@@ -2,6 +2,7 @@
 import { InstanceActions } from "../actions/instances.js";
 import { Checks } from "../components/checks.js";
 import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { Parts, partTabs } from "../components/parts.js";
 import { hostAndPort } from "../core/format.js";
 import { statePredicate } from "../core/health.js";
 import { html } from "../core/html.js";
@@ -20,8 +21,8 @@ function listFacts({ node, address, service, tags }) {
   ];
 }
 
-export default function Instance({ segments: [name, ...rest] }) {
-  const [node, id] = rest[0] === "instances" && rest.length > 2 ? rest.slice(1) : rest;
+export default function Instance({ segments: [name, ...rest], params }) {
+  const [node, id, tab] = rest[0] === "instances" && rest.length > 2 ? rest.slice(1) : rest;
   const heading = {
     title: id,
     bold: id,
@@ -34,15 +35,18 @@ export default function Instance({ segments: [name, ...rest] }) {
   function renderPage(instances) {
     const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
     if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />`;
-    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }];
+    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }, ...partTabs("instance-tab")];
+    const current = tabs.some((candidate) => candidate.id === tab) ? tab : "checks";
     return html`
       <${Headline} ...${heading} text=" on ${node} ${statePredicate(instance.state, 1)}."
         actions=${html`<${InstanceActions} instances=${[instance]} />`}>
         Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
       <//>
       <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
-        <${Tabs} tabs=${tabs} current="checks" href=${() => location.pathname} />
-        <${Checks} checks=${instance.checks} />
+        <${Parts} slot="instance-top" name=${name} instance=${instance} params=${params} />
+        <${Tabs} tabs=${tabs} current=${current} href=${(view) => link("services", name, "instances", node, id, view)} />
+        ${current === "checks" && html`<${Checks} checks=${instance.checks} />`}
+        <${Parts} slot="instance-tab" id=${current} name=${name} instance=${instance} params=${params} />
       <//>`;
   }
   return html`<${Loaded} query=${useInstances(name)}>${renderPage}<//>`;

@@ -5,6 +5,7 @@ import { Actions, Button, rule } from "../components/actions.js";
 import { Changes } from "../components/changes.js";
 import { copy } from "../components/dialog.js";
 import { Empty, Loaded, useTitle } from "../components/page.js";
+import { Parts } from "../components/parts.js";
 import { path, read, useLoad } from "../core/api.js";
 import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
@@ -64,7 +65,8 @@ function Key({ name }) {
   return html`
     <${Loaded} query=${query}>
       ${() => html`<${entry ? Value : MissingKey} name=${name} entry=${entry} onEdit=${() => setEditing(true)} />`}
-    <//>`;
+    <//>
+    ${query.data !== undefined && html`<${Parts} slot="key-part" name=${name} entry=${entry} />`}`;
 }
 
 function Folder({ name, listing }) {

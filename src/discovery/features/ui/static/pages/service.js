@@ -3,9 +3,9 @@ import { InstanceActions } from "../actions/instances.js";
 import { SelectionBar } from "../components/actions.js";
 import { Changes } from "../components/changes.js";
 import { InstanceList } from "../components/instance-list.js";
-import { ServiceIntentions } from "../components/intention-list.js";
 import { List, useSelection } from "../components/list.js";
 import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { Parts, partTabs } from "../components/parts.js";
 import { path } from "../core/api.js";
 import { count, listNames, number, unique } from "../core/format.js";
 import { filterRows, PROBLEMS, shortReason, statePredicate } from "../core/health.js";
@@ -115,25 +115,27 @@ function LabelList({ name, instances }) {
     <//>`;
 }
 
-function ServiceView({ name, tab, instances, filter }) {
+function ServiceView({ name, tab, instances, params }) {
+  const filter = params.get("filter");
   const matches = useMemo(() => filterRows(instances, filter), [instances, filter]);
   const selection = useSelection(matches);
   const tabs = [
     { id: "instances", label: "Instances", total: instances.length },
     { id: "tags", label: "Tags and metadata" },
-    { id: "intentions", label: "Intentions" },
+    ...partTabs("service-tab"),
     { id: "history", label: "History" },
   ];
   const current = tabs.some(({ id }) => id === tab) ? tab : "instances";
   return html`
     <${ServiceHeadline} name=${name} instances=${instances} />
     <${Columns} sideTitle="What clients get" side=${html`<${ClientFacts} name=${name} instances=${instances} />`}>
+      <${Parts} slot="service-top" name=${name} instances=${instances} params=${params} />
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("services", name, id)}>
         ${current === "instances" && html`<${FilterInput} label="Filter by node, tag or metadata" />`}
       <//>
       ${current === "instances" && html`<${InstanceList} instances=${matches} selection=${selection} view=${filter} />`}
       ${current === "tags" && html`<${LabelList} name=${name} instances=${instances} />`}
-      ${current === "intentions" && html`<${ServiceIntentions} name=${name} />`}
+      <${Parts} slot="service-tab" id=${current} name=${name} instances=${instances} params=${params} />
       ${current === "history" && html`<div class="scroll" tabindex="0"><${Changes} filter=${path`service=${name}`} /></div>`}
     <//>
     <${SelectionBar} selection=${selection}><${InstanceActions} instances=${selection.items} /><//>`;
@@ -142,6 +144,6 @@ function ServiceView({ name, tab, instances, filter }) {
 export default function Service({ segments: [name, tab], params }) {
   return html`
     <${Loaded} query=${useInstances(name)}>
-      ${(instances) => html`<${ServiceView} name=${name} tab=${tab} instances=${instances} filter=${params.get("filter")} />`}
+      ${(instances) => html`<${ServiceView} name=${name} tab=${tab} instances=${instances} params=${params} />`}
     <//>`;
 }

@@ -1,11 +1,11 @@
 /** @file Intentions: which services may connect. */
-import { Actions } from "../components/actions.js";
-import { editIntention, IntentionList } from "../components/intention-list.js";
-import { FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
-import { useWatch } from "../core/api.js";
-import { count } from "../core/format.js";
-import { html } from "../core/html.js";
-import { withParams } from "../core/router.js";
+import { Actions } from "../../ui/static/components/actions.js";
+import { editIntention, IntentionList } from "./intention-list.js";
+import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
+import { useWatch } from "../../ui/static/core/api.js";
+import { count } from "../../ui/static/core/format.js";
+import { html } from "../../ui/static/core/html.js";
+import { withParams } from "../../ui/static/core/router.js";
 
 const CREATE = { label: "New intention", shortcut: "n", kind: "main", run: () => editIntention() };
 

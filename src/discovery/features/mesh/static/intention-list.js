@@ -1,11 +1,11 @@
 /** @file List of intentions, with the actions on them. */
-import { cli, confirmAction, shell } from "../actions/confirm.js";
-import { path, send, useWatch } from "../core/api.js";
-import { count } from "../core/format.js";
-import { html } from "../core/html.js";
-import { Actions, rule } from "./actions.js";
-import { List } from "./list.js";
-import { Empty, Loaded } from "./page.js";
+import { cli, confirmAction, shell } from "../../ui/static/actions/confirm.js";
+import { path, send, useWatch } from "../../ui/static/core/api.js";
+import { count } from "../../ui/static/core/format.js";
+import { html } from "../../ui/static/core/html.js";
+import { Actions, rule } from "../../ui/static/components/actions.js";
+import { List } from "../../ui/static/components/list.js";
+import { Empty, Loaded } from "../../ui/static/components/page.js";
 
 const exactTarget = (source, destination) => path`connect/intentions/exact?source=${source}&destination=${destination}`;
 const displayName = (name) => (name === "*" ? "All services" : name);
@@ -70,7 +70,7 @@ export function IntentionList({ intentions, view }) {
     <//>`;
 }
 
-export function ServiceIntentions({ name }) {
+export default function ServiceIntentions({ name }) {
   const applies = ({ SourceName, DestinationName }) =>
     [SourceName, DestinationName].some((side) => side === name || side === "*");
   return html`

@@ -1,0 +1,21 @@
+/** @file Parts that features add to pages. A slot is the name of a place, under which a feature's manifest lists its modules. */
+import { agent, html } from "../core/html.js";
+import { Lazy } from "./page.js";
+
+const listParts = (slot) =>
+  Object.entries(agent.features).flatMap(([feature, { parts }]) => (parts?.[slot] ?? []).map((part) => ({ ...part, feature })));
+
+/** Return the parts of a slot as entries for `Tabs`. */
+export const partTabs = (slot) => listParts(slot).map(({ id, label }) => ({ id, label }));
+
+/** The parts of a slot, or only the one with `id`. They receive all other properties. */
+export function Parts({ slot, id, ...props }) {
+  const renderPart = ({ feature, module }) => html`
+    <${Lazy} key="${feature}/${module}" feature=${feature} module=${module} props=${props} isPart isQuiet=${!id} />`;
+  return listParts(slot)
+    .filter((part) => !id || part.id === id)
+    .map(renderPart);
+}
+
+/** Line for a feature that is off. `text` is followed by the `setting` that enables it. */
+export const Off = ({ text, setting }) => html`<p class="off quiet">${text} <code>${setting}</code></p>`;
