@@ -30,12 +30,14 @@ RowsT = TypeVar("RowsT")
 
 _DEFAULT_LIMIT: Final = 100
 _NOT_IMPLEMENTED: Final = 501
-_PAGING: Final = (*COMMON, "since-time", "until", "limit", "cursor", "after", "agent")
+_PERIOD: Final = (*COMMON, "since-time", "until", "agent", "optional")
+_PAGING: Final = (*_PERIOD, "limit", "cursor", "after")
 _FILTERS: Final = {
     CHECKS: ("service", "service-id", "node", "node-checks", "with-start"),
     CATALOG: ("service", "service-id", "node", "with-start"),
     KV: ("key", "prefix", "keys", "with-start"),
     schema.GAPS: (),
+    schema.HEALTH: ("service", "service-id", "node"),
 }
 _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
 
@@ -95,13 +97,31 @@ async def list_gaps(context: RequestContext) -> Reply:
     return await _list_rows(context, schema.GAPS)
 
 
+@documented(
+    "Lists the periods in which the instances of a service had problems.",
+    params=(*_PERIOD, *_FILTERS[schema.HEALTH]),
+    reply=HistoryPage[list[schema.HealthPeriod]],
+)
+async def list_health(context: RequestContext) -> Reply:
+    if missing := [name for name in ("service", "since") if not context.params.get(name)]:
+        raise InvalidRequest(f"Missing parameter {missing[0]}: /v1/history/health needs service and since")
+    if paging := [name for name in ("limit", "cursor", "after") if name in context.params]:
+        raise InvalidRequest(f"Invalid parameter {paging[0]}: /v1/history/health has a single page")
+    return await _list_rows(context, schema.HEALTH)
+
+
 async def _list_rows(context: RequestContext, table: str) -> Reply:
     request = _parse_request(context, table)
     agent, reader = context.api.agent, context.api.share(OwnHistory).reader
     if reader and request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name)):
         reply = await reader.read(request, await context.identify())
     else:
-        reply = await _read_from_servers(context, request)
+        try:
+            reply = await _read_from_servers(context, request)
+        except DiscoveryError as error:
+            if error.status != _NOT_IMPLEMENTED or "optional" not in context.params:
+                raise
+            reply = HistoryReply(rows=b"[]")
     rows = msgspec.Raw(reply.rows)
     page = HistoryPage(
         rows, reply.cursor, reply.more, reply.reset, reply.node, reply.start, reply.recorded, reply.stopped_seconds
@@ -198,6 +218,7 @@ def _parse_time(context: RequestContext, name: str) -> int | None:
 ROUTES: Final = without_namespaces(
     Route("/v1/history/checks", {"GET": list_checks}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/catalog", {"GET": list_catalog}, server_decides, originals=CATALOG_READS),
+    Route("/v1/history/health", {"GET": list_health}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/kv", {"GET": list_keys}, server_decides, originals=("/v1/kv/",)),
     # Gaps show only when the agent had no contact to the servers. They must stay open if only some of the others are blocked.
     Route("/v1/history/gaps", {"GET": list_gaps}, server_decides, originals=("/v1/status/leader",)),

@@ -8,6 +8,9 @@ from discovery.model.records import Record
 from discovery.model.requests import Request
 
 GAPS: Final = "gaps"
+HEALTH: Final = "health"
+"""Name of a table that is computed from checks and catalog, and has a single page."""
+REGISTERED: Final = "registered"
 MAX_ROWS: Final = 10_000
 """Highest `limit` of a request."""
 
@@ -101,6 +104,22 @@ class KeyVersion(Record, frozen=True):
     key: str
     flags: int
     value: bytes | None
+
+
+class HealthPeriod(Record, frozen=True):
+    """Period in which an instance, or a node if `service_id` is empty, had a state. `end_time` is empty while it lasts.
+
+    `state` is `critical`, `warning`, `maintenance`, `deregistered`, or `registered` for the time from the first registration to
+    the end of the last. If `count` is above 1, the period combines that many short ones, and the state did not last throughout.
+    """
+
+    node: str
+    service_name: str
+    service_id: str
+    state: str
+    start_time: str
+    end_time: str
+    count: int
 
 
 class HistoryGap(Record, frozen=True):

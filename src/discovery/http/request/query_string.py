@@ -14,7 +14,7 @@ _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "expanded", "explain", "global", "keys", "leader", "local-only", "logjson",
-    "node-checks", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
+    "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
     "stale", "status-times", "wan", "with-start",
 })  # fmt: skip
 """Parameters that are on or off."""

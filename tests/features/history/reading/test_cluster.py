@@ -73,6 +73,11 @@ def test_missing_history_is_explained_and_other_datacenter_responds(tmp_path: Pa
             status, _, body = agent.status_of("GET", "/v1/history/checks?dc=dc1")
             assert status == 501
             assert b'Add history { retention = "30d" }' in body
+            page = agent.http("GET", "/v1/history/health?dc=dc1&service=web&since=1h&optional")
+            assert (page["Node"], page["Rows"]) == ("", [])
+        for query in ("since=1h", "service=web", "service=web&since=1h&limit=1"):
+            assert far.status_of("GET", f"/v1/history/health?{query}")[0] == 400
+        assert near.http("GET", "/v1/history/health?dc=dc2&service=web&since=1h")["Node"] == "far"
 
 
 async def test_server_with_a_damaged_file_asks_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

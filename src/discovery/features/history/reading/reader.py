@@ -7,19 +7,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
-from discovery.features.history.records import SECOND, TABLES
-from discovery.features.history.schema import GAPS, MAX_ROWS, HistoryReply, HistoryRequest
+from discovery.features.history.records import CATALOG, CHECKS, SECOND, TABLES
+from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches
 
+from . import health
 from .access import Visibility
 from .cursors import Cursors
-from .selection import Selection
+from .selection import Selection, find_start
 
 T = TypeVar("T")
 
@@ -48,14 +50,15 @@ class HistoryReader:
 
     async def read(self, request: HistoryRequest, identity: Identity) -> HistoryReply:
         """Return the rows that `identity` may read. Raises `InvalidRequest`, `PermissionDenied` and `HistoryUnavailable`."""
-        if request.table not in (*TABLES, GAPS) or not 0 < request.limit <= MAX_ROWS:
+        if request.table not in (*TABLES, GAPS, HEALTH) or not 0 < request.limit <= MAX_ROWS:
             raise InvalidRequest(f"Invalid request: expected a table of the history, and a limit from 1 to {MAX_ROWS}")
         visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
+        if request.table == HEALTH:
+            return await self._read_health(request, visibility)
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
-        gap = self._store.open_gap
-        selection = Selection(request, gap)
-        ids, start = await self._run(lambda connection: (selection.find_ids(connection), selection.find_start(connection)))
+        selection = Selection(request, self._store.open_gap)
+        ids, start = await self._run(lambda connection: (selection.find_ids(connection), find_start(connection, request.table)))
         cursors = Cursors(self._store.id, request.table, self._node)
         position = cursors.decode(request.cursor)
         is_foreign = bool(request.cursor) and position is None
@@ -74,8 +77,21 @@ class HistoryReader:
             reset=is_foreign,
             start=start,
             recorded=request.key.startswith(self._kv_prefixes) if request.key else None,
-            stopped_seconds=None if gap is None else int(time.time() - gap.start_time / SECOND),
+            stopped_seconds=self._measure_stopped_seconds(),
         )
+
+    async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:
+        periods = await self._run(partial(health.find_periods, request=request)) if visibility.sees_selection() else []
+        return HistoryReply(
+            node=self._node,
+            rows=msgspec.json.encode(await health.select_visible(periods, visibility)),
+            start=await self._run(lambda connection: max(find_start(connection, table) for table in (CHECKS, CATALOG))),
+            stopped_seconds=self._measure_stopped_seconds(),
+        )
+
+    def _measure_stopped_seconds(self) -> int | None:
+        gap = self._store.open_gap
+        return None if gap is None else int(time.time() - gap.start_time / SECOND)
 
     async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:
         """Find the first visible rows. Continue up to the next one after them, so that hidden rows cause no further page."""

@@ -29,7 +29,7 @@ _STORED_AND_OPEN_GAPS: Final = """(
 )"""
 
 
-def _format_time(column: str) -> str:
+def format_time(column: str) -> str:
     """Return SQL for RFC 3339 text of a fixed width, so that clients can compare times as text."""
     return f"strftime('%Y-%m-%dT%H:%M:%S', {column} / 1000000, 'unixepoch') || printf('.%06dZ', {column} % 1000000)"
 
@@ -52,8 +52,8 @@ class Table(NamedTuple):
 
 
 _CATALOG_NAMES: Final = "node, service, service_id"
-_CHANGE: Final = f"{_format_time('time')}, state_index, action"
-_PERIOD: Final = f"{_format_time('start_time')}, {_format_time('end_time')}"
+_CHANGE: Final = f"{format_time('time')}, state_index, action"
+_PERIOD: Final = f"{format_time('start_time')}, {format_time('end_time')}"
 _TABLES: Final = {
     CHECKS: Table(
         CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", schema.CheckTransition
@@ -104,14 +104,6 @@ class Selection:
         low, high = connection.execute(statement, self._parameters).fetchone()
         return range(0) if low is None or high is None else range(low, high + 1)
 
-    def find_start(self, connection: sqlite3.Connection) -> str:
-        """Return the time from which no row has been removed, or at which the recording began."""
-        times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {table}" for table in TABLES)
-        removed = "SELECT complete_since FROM totals WHERE name = :table"
-        start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
-        parameters = {"table": self._request.table, "now": time.time_ns() // 1000}
-        return str(connection.execute(f"SELECT {_format_time('start')} FROM ({start})", parameters).fetchone()[0])
-
     def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[_Columns], range]:
         """Return id, size and names of the first matching rows among `ids`, in their order, and the ids that remain.
 
@@ -144,6 +136,15 @@ class Selection:
     def _query(self, connection: sqlite3.Connection, statement: str, parameters: dict[str, object]) -> list[_Columns]:
         (text,) = connection.execute(statement, parameters).fetchone()
         return sorted(msgspec.json.decode(text, type=list[_Columns]), reverse=not self._request.is_ascending)
+
+
+def find_start(connection: sqlite3.Connection, table: str) -> str:
+    """Return the time from which no row of a table has been removed, or at which the recording began."""
+    times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES)
+    removed = "SELECT complete_since FROM totals WHERE name = :table"
+    start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
+    parameters = {"table": table, "now": time.time_ns() // 1000}
+    return str(connection.execute(f"SELECT {format_time('start')} FROM ({start})", parameters).fetchone()[0])
 
 
 def _build_conditions(request: HistoryRequest) -> list[str]:

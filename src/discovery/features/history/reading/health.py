@@ -1,0 +1,91 @@
+"""Periods in which the instances of a service were registered, and had problems. `find_periods` runs in the store's thread.
+
+A check that changes every second has far more rows than a client can use. So short periods of one instance with the same state
+are combined if they begin close together. A combined period covers all its parts, so no problem is left out.
+"""
+
+import sqlite3
+import time
+from typing import Final
+
+import msgspec
+
+from discovery.features.history.records import SECOND
+from discovery.features.history.schema import MAX_ROWS, REGISTERED, HealthPeriod, HistoryRequest
+from discovery.features.history.tables import FOREVER
+from discovery.model.errors import InvalidRequest
+from discovery.model.identifiers import fold
+from discovery.tasks import in_batches
+
+from .access import Visibility
+from .selection import format_time
+
+_INTERVALS: Final = 360
+"""Parts of the requested time, within each of which short periods are combined. They become longer if the rows are too many."""
+_COARSER: Final = 8
+
+_IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
+_STATE: Final = "iif(check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*', 'maintenance', status)"
+# The plus signs make SQLite use the index of service and end.
+_STATEMENT: Final = f"""
+WITH registrations AS MATERIALIZED (
+    SELECT node_key, node, service, service_id, time, ended,
+        lag(ended) OVER (PARTITION BY item ORDER BY id) AS previous_end
+    FROM catalog
+    WHERE service_key = :service AND {_IN_PERIOD} AND :node IN ('', +node_key) AND :service_id IN ('', +service_id_key)
+), problems AS (
+    SELECT node, service, service_id, {_STATE} AS state, time, ended FROM checks
+    WHERE service_key IN (:service, '') AND {_IN_PERIOD} AND status != 'passing'
+        AND +node_key IN (SELECT node_key FROM registrations)
+        AND (+service_id_key = '' OR +service_key != '' AND :service_id IN ('', +service_id_key))
+    UNION ALL
+    SELECT node, service, service_id, 'deregistered', previous_end, time FROM registrations WHERE previous_end < time
+), periods AS (
+    SELECT node, service, service_id, '{REGISTERED}' AS state, min(time) AS first, max(ended) AS last, 1 AS count
+    FROM registrations GROUP BY node, service, service_id
+    UNION ALL
+    SELECT node, service, service_id, state, min(time), max(ended), count(*) FROM problems
+    GROUP BY iif(ended - time < :interval, time / :interval, -time), node, service, service_id, state
+    LIMIT {MAX_ROWS + 1}
+)
+SELECT json_group_array(json_object(
+    'Node', node, 'ServiceName', service, 'ServiceID', service_id, 'State', state, 'StartTime', {format_time("first")},
+    'EndTime', iif(last = {FOREVER}, '', {format_time("last")}), 'Count', count
+)) FROM periods
+"""
+
+
+def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> list[HealthPeriod]:
+    """Return the periods that match a request, whether or not they are visible. Raises `InvalidRequest` if they are too many."""
+    since = request.since or 0
+    duration = (time.time_ns() // 1000 if request.until is None else request.until) - since
+    parameters = {
+        "since": since,
+        "until": FOREVER if request.until is None else request.until,
+        "service": fold(request.service),
+        "service_id": fold(request.service_id),
+        "node": fold(request.node),
+    }
+    interval = max(SECOND, duration // _INTERVALS)
+    while True:
+        (text,) = connection.execute(_STATEMENT, {**parameters, "interval": interval}).fetchone()
+        periods = msgspec.json.decode(text, type=list[HealthPeriod])
+        if len(periods) <= MAX_ROWS:
+            return periods
+        if interval >= duration:
+            raise InvalidRequest(
+                f"Invalid period: it has more than {MAX_ROWS} instances and problems. Select a shorter one, or one instance."
+            )
+        interval *= _COARSER
+
+
+async def select_visible(periods: list[HealthPeriod], visibility: Visibility) -> list[HealthPeriod]:
+    """Return the periods that a token may read. Those of a node need a visible instance, or they would reveal a hidden one."""
+    readable = [
+        period
+        async for batch in in_batches(periods)
+        for period in batch
+        if visibility.sees_row((period.node, period.service_name, period.service_id))
+    ]
+    nodes = {fold(period.node) for period in readable if period.state == REGISTERED}
+    return [period for period in readable if fold(period.node) in nodes]
