@@ -59,8 +59,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 
 PURE = (
     "acl", "gossip", "model", "raft", "state", "wire",
-    "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot",
-    *(f"features.ranges.{part}" for part in ("backup_schema", "control", "logic", "routing_schema", "spans")),
+    "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {

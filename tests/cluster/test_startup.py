@@ -18,8 +18,6 @@ LIBRARIES_AT_START = {"hcl", "hpack", "httptools", "msgpack", "msgspec", "multid
 """Each further library delays every start. Consider `tasks.load_module` before adding one."""
 SMALL_LIBRARIES = {"dnslib", "re2"}
 """Small libraries that the event loop may import."""
-FURTHER_DECLARATIONS = {f"ranges.{name}" for name in ("backup_schema", "control", "leader_schema", "routing_schema", "spans")}
-"""Modules that declare commands, methods and their records, as `schema.py` does."""
 GRPC_PORT = 8502
 
 
@@ -69,7 +67,7 @@ def test_kv_get_loads_few_modules(agent: Agent) -> None:
 def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent) -> None:
     assert agent.put("key", b"value")
     assert agent.http("GET", "/v1/snapshot")
-    parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log())) - FURTHER_DECLARATIONS
+    parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
     # Development mode turns on the history, the mesh and the web interface.
     assert {part.partition(".")[0] for part in parts} - {"history", "mesh", "ui"} == {"agent_commands"}
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy"}

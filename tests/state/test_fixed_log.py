@@ -13,8 +13,8 @@ from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
 from discovery.features.mesh import schema as mesh
 from discovery.features.ranges import schema as ranges
-from discovery.features.ranges.backup_schema import RemoveRetired, Retire
-from discovery.features.ranges.spans import Ownership, span_of
+from discovery.features.ranges.schema.backups import RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from discovery.features.ranges.control import CreateRequest, MemberReport, ReplicaReport
 from discovery.features.ranges.logic import declarations
 from discovery.features.ranges.logic.membership import Step, choose_member_change
 from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
@@ -13,6 +12,7 @@ from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.split_point import find_split_key
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica, RangeTable
+from discovery.features.ranges.schema.control import CreateRequest, MemberReport, ReplicaReport
 from discovery.features.ranges.state.table import publish_move
 from discovery.model.records import DirEntry
 

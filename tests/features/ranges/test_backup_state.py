@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.backups.archive import ATTEMPT, read_commands, read_contents
 from discovery.features.ranges.backups.save import attach, list_saved_ranges
 from discovery.features.ranges.backups.views import capture_rows
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model import commands as c
 from discovery.model.errors import Moved, NoLeader, RequestFailed

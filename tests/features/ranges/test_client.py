@@ -12,9 +12,9 @@ from discovery.features.ranges import client
 from discovery.features.ranges.process import addresses
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.routing import key_router
-from discovery.features.ranges.routing_schema import ROUTES, RoutesReply
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.routing import ROUTES, RoutesReply
+from discovery.features.ranges.schema.spans import Span
 from discovery.model import methods
 from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.methods import Method

@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from discovery.features.ranges.control import ReplicaReport
 from discovery.features.ranges.process.directories import Directories
 from discovery.features.ranges.process.manager import ProcessManager
 from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
+from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.raft.messages import Entry, EntryKind
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
+from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
 from discovery.model.errors import InvalidRequest, NotFound
 
 from .placement_model import Model, choose_split_key

@@ -2,11 +2,11 @@
 
 import cProfile
 
-from discovery.features.ranges.control import MemberReport, ReplicaReport
 from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica, RangeTable
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.control import MemberReport, ReplicaReport
+from discovery.features.ranges.schema.spans import Span
 
 SERVERS = 5
 

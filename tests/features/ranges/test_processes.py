@@ -16,12 +16,12 @@ import pytest
 
 from discovery.features.history.records import SERVER_KEY_CHANGES, SERVER_KEY_VALUES
 from discovery.features.ranges import FEATURE
-from discovery.features.ranges.backup_schema import CLOSE_VIEW, HOLD_VIEW, OPEN_VIEW, READ_VIEW
-from discovery.features.ranges.leader_schema import HAND_OVER
 from discovery.features.ranges.process.addresses import raft_id
 from discovery.features.ranges.process.calls import bind_method
 from discovery.features.ranges.process.group_client import GroupClient
-from discovery.features.ranges.routing_schema import RAISE_INDEX
+from discovery.features.ranges.schema.backups import CLOSE_VIEW, HOLD_VIEW, OPEN_VIEW, READ_VIEW
+from discovery.features.ranges.schema.leader import HAND_OVER
+from discovery.features.ranges.schema.routing import RAISE_INDEX
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, join_child_address

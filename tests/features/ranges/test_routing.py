@@ -9,12 +9,12 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from discovery.features.ranges import routing_schema as rs
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.logic.routing import Call, Router
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema import routing as rs
+from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import create_range_store
 from discovery.model import commands as c
 from discovery.model import methods

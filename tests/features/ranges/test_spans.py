@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.features.ranges.spans import Ownership, Span, is_within_key_group, key_group, span_of
+from discovery.features.ranges.schema.spans import Ownership, Span, is_within_key_group, key_group, span_of
 
 LETTERS = "\0/0a\U0010ffff"
 KEYS = ["".join(letters) for length in range(4) for letters in product(LETTERS, repeat=length)]

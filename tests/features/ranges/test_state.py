@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.spans import MAIN, Ownership, Span, span_of
+from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, span_of
 from discovery.features.ranges.state import State, create_range_store, owner, source
 from discovery.model import commands as c
 from discovery.model import requests as r

@@ -10,8 +10,8 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.permissions import KEY, Access
-from discovery.features.ranges.leader_schema import MOVE_STEP
-from discovery.features.ranges.routing_schema import PART_ENTRIES, RAISE_INDEX
+from discovery.features.ranges.schema.leader import MOVE_STEP
+from discovery.features.ranges.schema.routing import PART_ENTRIES, RAISE_INDEX
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError

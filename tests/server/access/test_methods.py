@@ -50,8 +50,8 @@ from discovery.features.mesh.schema import (
     IntentionRequest,
     ServiceConfigRequest,
 )
-from discovery.features.ranges import control as ranges
-from discovery.features.ranges.routing_schema import ROUTES, RoutesRequest
+from discovery.features.ranges.schema import control as ranges
+from discovery.features.ranges.schema.routing import ROUTES, RoutesRequest
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import (
     INTERNAL_NODE_HEALTH,

@@ -6,7 +6,11 @@ from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature
 from discovery.model.methods import Method
 
-from . import backup_schema, control, leader_schema, routing_schema, schema
+from . import schema
+from .schema import backups as backup_schema
+from .schema import control
+from .schema import leader as leader_schema
+from .schema import routing as routing_schema
 
 _METHODS: Final[tuple[Method[Any, Any], ...]] = (
     *control.METHODS,

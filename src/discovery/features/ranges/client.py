@@ -21,9 +21,9 @@ from discovery.telemetry import fields
 
 from .process.calls import PROBE
 from .routing.key_router import AgentGroups, RangeRouter, repeat_in_time
-from .routing_schema import ROUTES, RoutesRequest
 from .schema import RangeTable
-from .spans import MAIN
+from .schema.routing import ROUTES, RoutesRequest
+from .schema.spans import MAIN
 
 _log = logging.getLogger(__name__)
 

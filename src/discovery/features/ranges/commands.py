@@ -17,7 +17,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.config.sizes import format_size, parse_size
 
-from .control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus
+from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus
 
 _PATH: Final = "/v1/operator/range"
 _POLL_SECONDS: Final = 0.25

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
-from .control import RangeList
+from .schema.control import RangeList
 
 
 def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeList]) -> None:

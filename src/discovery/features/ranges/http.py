@@ -13,7 +13,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest
 
-from . import control
+from .schema import control
 
 _MISSING_PREFIX: Final = "Missing prefix"
 

@@ -9,7 +9,6 @@ from discovery.server.external_data import ExternalData
 from . import gauges
 from .backups import save
 from .backups.restore import Restorer
-from .control import RangeList
 from .controller import endpoints
 from .controller.duty import Controller
 from .controller.reporter import Reporter
@@ -17,6 +16,7 @@ from .leader import main
 from .leader.link import LeaderLink
 from .process.manager import ProcessManager
 from .routing import server as routing
+from .schema.control import RangeList
 
 
 class ServerRanges(NamedTuple):

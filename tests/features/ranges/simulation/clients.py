@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r

@@ -7,7 +7,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.model.commands import ReapTombstones, Skipped
 from discovery.model.errors import DiscoveryError
 from discovery.state import graveyard

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 
 from .keys import KEY_GROUPS, PREFIXES
 from .leader import Leader

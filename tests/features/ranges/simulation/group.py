@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from discovery.features.ranges.logic.throttle import Throttle
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model.commands import encode_block
 from discovery.model.errors import NoLeader, OutcomeUnknown

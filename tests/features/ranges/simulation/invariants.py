@@ -6,7 +6,7 @@ from typing import Any, Final
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic.moves import MAX_FREEZE_SECONDS
 from discovery.features.ranges.logic.routes import Routes
-from discovery.features.ranges.spans import MAIN, Ownership
+from discovery.features.ranges.schema.spans import MAIN, Ownership
 from discovery.model import commands as c
 from discovery.model.errors import Moved
 from discovery.model.records import DirEntry, Session

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges import routing_schema as routing
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves, parts, sessions
 from discovery.features.ranges.logic.throttle import Throttle
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema import routing as routing
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
 from discovery.model import methods

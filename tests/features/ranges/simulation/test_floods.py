@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.spans import MAIN, span_of
+from discovery.features.ranges.schema.spans import MAIN, span_of
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model.records import DirEntry

@@ -12,7 +12,7 @@ from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic.moves import drive_move
 from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.routes import Routes
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state.owner import entry_size
 from discovery.model import commands as c
 

@@ -7,7 +7,7 @@ import pytest
 
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves
-from discovery.features.ranges.spans import MAIN, span_of
+from discovery.features.ranges.schema.spans import MAIN, span_of
 from discovery.model.errors import NoLeader, RequestFailed
 
 from .environment import Environment

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from discovery.features.ranges.schema import Chunk, Cursor, Load, Move, RaiseIndex, Range, RangedPrefix, RangeTable
-from discovery.features.ranges.spans import MAIN, Span
+from discovery.features.ranges.schema.spans import MAIN, Span
 from discovery.features.ranges.state.owner import entry_size
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
 from discovery.model.feature import Schema

@@ -17,12 +17,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.controller.duty import Controller
 from discovery.features.ranges.logic.actions import add_range, put_range
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.context import ServerContext

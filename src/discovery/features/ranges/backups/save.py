@@ -8,10 +8,10 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from discovery.features.ranges import backup_schema as b
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import GroupRow, Range, RangeTable
-from discovery.features.ranges.spans import MAIN, Ownership, Span
+from discovery.features.ranges.schema import backups as b
+from discovery.features.ranges.schema.spans import MAIN, Ownership, Span
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError, Moved, RequestFailed
 from discovery.model.identifiers import Address

@@ -8,8 +8,8 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from discovery.features.ranges import backup_schema as b
-from discovery.features.ranges.spans import Ownership, Span
+from discovery.features.ranges.schema import backups as b
+from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.features.ranges.state import State
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.methods import Method

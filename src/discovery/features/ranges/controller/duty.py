@@ -5,9 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from discovery.features.ranges.control import RangeList
 from discovery.features.ranges.leader.link import CallGroup
-from discovery.features.ranges.leader_schema import HAND_OVER, HandOverRequest
 from discovery.features.ranges.logic import status
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, remove_range
 from discovery.features.ranges.logic.group_leader import GroupLeader
@@ -16,7 +14,9 @@ from discovery.features.ranges.logic.placement import choose_action, choose_new_
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.logic.survey import RangeView, Survey
 from discovery.features.ranges.schema import RangeTable, SetTable
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.control import RangeList
+from discovery.features.ranges.schema.leader import HAND_OVER, HandOverRequest
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import TABLE
 from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext

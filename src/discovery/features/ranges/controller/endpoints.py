@@ -1,8 +1,8 @@
-"""The requests of operators: `Range.Create`, `Range.Status` and the others of `control.py`."""
+"""The requests of operators: `Range.Create`, `Range.Status` and the others of `schema/control.py`."""
 
-from discovery.features.ranges import control
 from discovery.features.ranges.logic import declarations, status
 from discovery.features.ranges.logic.survey import Survey
+from discovery.features.ranges.schema import control
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE
 from discovery.server.context import ServerContext

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from discovery.config.options import Options
-from discovery.features.ranges.control import RANGE_REPORT, ReplicaReport, ServerReport
+from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.state import State
 from discovery.model.requests import Request
 from discovery.server.access.call import SERVERS_ONLY

@@ -4,9 +4,9 @@ import asyncio
 import time
 from typing import Final
 
-from discovery.features.ranges.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.survey import ServerView, Survey
+from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import Request

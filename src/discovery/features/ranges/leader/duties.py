@@ -5,12 +5,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.leader_schema import HAND_OVER
 from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import SetMaxSize
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.leader import HAND_OVER
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
 from discovery.model.errors import InvalidRequest

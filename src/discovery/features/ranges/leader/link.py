@@ -10,8 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.backup_schema import Retire
-from discovery.features.ranges.leader_schema import (
+from discovery.features.ranges.logic.throttle import Throttle
+from discovery.features.ranges.schema.backups import Retire
+from discovery.features.ranges.schema.leader import (
     FIND_SESSIONS,
     MOVE_CHUNK,
     MOVE_STEP,
@@ -19,8 +20,7 @@ from discovery.features.ranges.leader_schema import (
     SessionsRequest,
     StepRequest,
 )
-from discovery.features.ranges.logic.throttle import Throttle
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model.commands import convert_field
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown

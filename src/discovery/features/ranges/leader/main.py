@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from discovery.features.ranges.leader_schema import FIND_SESSIONS, READ_TABLE, SessionsRequest
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.leader import FIND_SESSIONS, READ_TABLE, SessionsRequest
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import TABLE, State
 from discovery.model.query import QueryResult
 from discovery.model.records import Session

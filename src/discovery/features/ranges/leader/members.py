@@ -5,12 +5,12 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from discovery.features.ranges.control import MemberReport, ReplicaReport
-from discovery.features.ranges.leader_schema import READ_TABLE, HandOverRequest
 from discovery.features.ranges.logic.membership import MemberChange, Step, choose_member_change
 from discovery.features.ranges.process.addresses import find_raft_address, parse_raft_id, raft_id
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import Range, RangeTable
+from discovery.features.ranges.schema.control import MemberReport, ReplicaReport
+from discovery.features.ranges.schema.leader import READ_TABLE, HandOverRequest
 from discovery.features.ranges.state import State
 from discovery.model.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server

@@ -4,9 +4,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.schema import RangedPrefix, RangeTable
-from discovery.features.ranges.spans import key_group
+from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.schema.spans import key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from discovery.features.ranges.control import MemberReport
 from discovery.features.ranges.schema import Range
+from discovery.features.ranges.schema.control import MemberReport
 
 from .survey import can_remove
 

@@ -1,4 +1,4 @@
-"""The order of the commands of a move, which `schema.py` describes.
+"""The order of the commands of a move, which `schema/__init__.py` describes.
 
 The leader of the target drives a move, and the leader of the source limits the time for which its keys are frozen. Neither has
 any state of its own: each command returns the status of its group, and that decides the next one. So a new leader continues at
@@ -8,7 +8,7 @@ the same step, and a former leader that has not noticed its replacement does no 
 from typing import Final
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import GROUP, State
 from discovery.model.errors import RequestFailed
 

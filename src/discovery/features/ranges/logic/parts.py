@@ -1,6 +1,6 @@
 """A group's part of a list over several groups. Each function raises `Moved` unless the group owns what the router expects."""
 
-from discovery.features.ranges.routing_schema import PartRequest
+from discovery.features.ranges.schema.routing import PartRequest
 from discovery.features.ranges.state import State
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.features.ranges.schema import Move, RangedPrefix, RangeTable
-from discovery.features.ranges.spans import MAIN, Span, span_of
+from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 
 from .actions import Action, add_range, list_candidates, put_prefix, remove_range
 from .survey import RangeView, Survey

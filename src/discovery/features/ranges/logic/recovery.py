@@ -3,7 +3,7 @@
 from typing import Final
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
 from discovery.model.errors import NoLeader
 

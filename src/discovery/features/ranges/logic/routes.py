@@ -5,7 +5,15 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.features.ranges.schema import RangeTable
-from discovery.features.ranges.spans import MAIN, Ownership, Span, is_within_key_group, join_spans, key_group, subtract_span
+from discovery.features.ranges.schema.spans import (
+    MAIN,
+    Ownership,
+    Span,
+    is_within_key_group,
+    join_spans,
+    key_group,
+    subtract_span,
+)
 from discovery.model import methods
 from discovery.model.errors import ACROSS_KEY_GROUPS, InvalidRequest
 from discovery.model.feature import KeyRead

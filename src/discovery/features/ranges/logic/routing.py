@@ -21,9 +21,9 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.features.ranges import routing_schema as s
 from discovery.features.ranges.schema import RangeTable
-from discovery.features.ranges.spans import MAIN, Ownership, Span, join_spans
+from discovery.features.ranges.schema import routing as s
+from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, join_spans
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.feature import KeyRead

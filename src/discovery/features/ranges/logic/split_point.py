@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from discovery.features.ranges.schema import RangedPrefix
-from discovery.features.ranges.spans import key_group
+from discovery.features.ranges.schema.spans import key_group
 from discovery.features.ranges.state.owner import entry_size
 from discovery.model.records import DirEntry
 from discovery.state.tables import Steps

@@ -1,9 +1,8 @@
 """State of the ranges as operators and autopilot see it."""
 
-from discovery.features.ranges import control
-from discovery.features.ranges.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaStatus
-from discovery.features.ranges.schema import RangedPrefix, RangeReplica
-from discovery.features.ranges.spans import span_of
+from discovery.features.ranges.schema import RangedPrefix, RangeReplica, control
+from discovery.features.ranges.schema.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaStatus
+from discovery.features.ranges.schema.spans import span_of
 
 from .actions import list_candidates
 from .survey import RangeView, ServerView, Survey

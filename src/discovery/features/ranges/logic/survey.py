@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from discovery.features.ranges.control import DEFAULT_REPLICAS, MemberReport, ReplicaReport
 from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
+from discovery.features.ranges.schema.control import DEFAULT_REPLICAS, MemberReport, ReplicaReport
 
 
 class ServerView(NamedTuple):

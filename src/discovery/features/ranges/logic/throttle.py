@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from discovery.features.ranges.schema import COPYING, Chunk, Cursor
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import GROUP, State
 from discovery.features.ranges.state.owner import entry_size
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from discovery.acl.resolver import Identities
+from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
@@ -32,7 +33,6 @@ from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 
-from ..control import ReplicaReport
 from ..schema import Range, RangeReplica, RangeTable
 from .addresses import find_raft_address, raft_id
 from .calls import PROBE, PROBE_WAIT_SECONDS

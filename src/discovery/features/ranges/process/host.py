@@ -14,6 +14,8 @@ from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.client_identities import ClientIdentityResolver
 from discovery.daemon.garbage_collection import collect_when_grown
+from discovery.features.ranges.schema.backups import OPEN_VIEW, OpenViewReply, OpenViewRequest
+from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model import methods
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, join_child_address
@@ -27,9 +29,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.tls import InvalidTls, Tls
 
 from .. import FEATURE
-from ..backup_schema import OPEN_VIEW, OpenViewReply, OpenViewRequest
 from ..backups.views import Views
-from ..control import ReplicaReport
 from ..schema import Range, RangeReplica, RangeTable
 from ..state import create_range_store
 from .addresses import find_raft_address, list_addresses, raft_id

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from discovery.acl.settings import TokenSlots
 from discovery.config.options import Options
 from discovery.daemon.settings import snapshot_policy
+from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.server_members import find_servers
 from discovery.raft.options import Options as RaftOptions
@@ -28,7 +29,6 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls import TlsOptions
 
-from ..control import ReplicaReport
 from ..schema import RangeReplica, RangeTable
 from ..state import State
 from .addresses import list_addresses

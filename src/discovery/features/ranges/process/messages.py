@@ -3,6 +3,7 @@
 import msgspec
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.identifiers import Address
 from discovery.model.sections import Limits
 from discovery.raft.options import Options as RaftOptions
@@ -11,7 +12,6 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.telemetry.instruments import Window
 from discovery.transport.tls import TlsOptions
 
-from ..control import ReplicaReport
 from ..schema import RangeTable
 
 

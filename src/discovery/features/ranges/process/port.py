@@ -6,6 +6,8 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from discovery.features.ranges.schema.backups import OPEN_VIEW
+from discovery.features.ranges.schema.leader import HAND_OVER, MOVE_STEP
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.sections import Limits
@@ -22,8 +24,6 @@ from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
 
-from ..backup_schema import OPEN_VIEW
-from ..leader_schema import HAND_OVER, MOVE_STEP
 from .calls import PROBE, bind_method, encode_error, split_method
 from .group import RunningReplica
 

@@ -7,13 +7,13 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-from discovery.features.ranges import routing_schema as s
 from discovery.features.ranges.logic.routes import ROUTED_METHODS
 from discovery.features.ranges.logic.routing import Call, Divide, Execute, Router
 from discovery.features.ranges.process import addresses
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import RangeTable
-from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.schema import routing as s
+from discovery.features.ranges.schema.spans import MAIN
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
 from discovery.model.feature import KeyRead
 from discovery.model.identifiers import Address

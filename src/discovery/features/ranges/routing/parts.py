@@ -4,9 +4,9 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from discovery.features.ranges import routing_schema as s
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.schema import DeletePart, RaiseIndex
+from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
 from discovery.model.query import QueryResult

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from discovery.acl.permissions import NODE
-from discovery.features.ranges import routing_schema as s
+from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
 from discovery.model.methods import Method
 from discovery.server.access.call import WRITE, Rule, requires

@@ -1,4 +1,4 @@
-"""Replicated state of ranges. `schema.py` describes the commands.
+"""Replicated state of ranges. `schema/__init__.py` describes the commands.
 
 The main group and the ranges have the same `State`. `owner.py` decides which keys a group serves, `source.py` and `target.py`
 have the two sides of a move, and `table.py` has the range table.
@@ -9,8 +9,8 @@ from functools import reduce
 from typing import Any, Self
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.backup_schema import RemoveRetired, Retire
-from discovery.features.ranges.spans import Ownership
+from discovery.features.ranges.schema.backups import RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import Ownership
 from discovery.model import commands as c
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.feature import Schema

@@ -4,7 +4,7 @@ import weakref
 from typing import Final
 
 from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
-from discovery.features.ranges.spans import Ownership, Span
+from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables

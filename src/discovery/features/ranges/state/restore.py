@@ -4,9 +4,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.backup_schema import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema import DROPPED, RangeTable
-from discovery.features.ranges.spans import Ownership, span_of
+from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.state.features import CoreTables
 from discovery.state.tables import Steps
 

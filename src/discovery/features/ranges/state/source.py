@@ -17,7 +17,7 @@ from discovery.features.ranges.schema import (
     MoveStatus,
     Release,
 )
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
 from discovery.state.tables import Steps

@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.features.ranges.schema import Move, Publish, Range, RangeTable, SetTable
-from discovery.features.ranges.spans import join_spans, subtract_span
+from discovery.features.ranges.schema.spans import join_spans, subtract_span
 from discovery.model.query import QueryResult
 from discovery.state.features import CoreTables, Section, table_section
 from discovery.state.tables import Table

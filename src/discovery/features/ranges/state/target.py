@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from discovery.features.ranges.schema import LOADED, LOADING, OWNED, Chunk, Move, MoveStatus, Own
-from discovery.features.ranges.spans import Span
+from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
 from discovery.state.ordered_map import OrderedMap

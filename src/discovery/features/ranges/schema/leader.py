@@ -9,7 +9,7 @@ from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.requests import Empty, IndexedSessions, QueryOptions, Request
 
-from .routing_schema import RoutesReply
+from .routing import RoutesReply
 
 
 class StepRequest(Request, frozen=True, kw_only=True):

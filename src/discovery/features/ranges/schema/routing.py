@@ -5,7 +5,7 @@ from typing import Final
 from discovery.model.methods import Method
 from discovery.model.requests import Empty, IndexedDirEntries, IndexedKeyList, QueryMeta, QueryOptions, Request
 
-from .schema import RangeTable
+from . import RangeTable
 from .spans import Ownership
 
 CLIENT_TAG: Final = "ranges"
