@@ -347,6 +347,14 @@ class StateStore:
         indexes = self._database.topics.indexes
         return self.feed.started_at <= index and all(0 < indexes.get(topic, 0) <= index for topic in topics)
 
+    def try_change(self, change: Callable[[], object]) -> None:
+        """Call `change` as the next command would, and undo it. Raises its errors. No other command may be in progress."""
+        self._changes.begin(self.index + 1)
+        try:
+            change()
+        finally:
+            self._changes.undo()
+
     def is_registered(self, request: RegisterRequest) -> bool:
         """Return whether `request` would change nothing, so that it need not be written to the log."""
         if not self._has_known_names(request):

@@ -27,7 +27,9 @@ from discovery.features.mesh.schema import (
     CATALOG_GATEWAY_SERVICES,
     CONFIG_ENTRY_APPLY,
     CONFIG_ENTRY_LIST,
+    CONFIG_ENTRY_NAMES,
     CONFIG_ENTRY_RESOLVE,
+    CONFIG_ENTRY_VALIDATE,
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
     CONNECT_CA_SIGN_INTERMEDIATE,
@@ -198,6 +200,8 @@ CASES: Final = (
     Case(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=replace(QUERY, name="q3")), ("query:write:q3",)),
     Case(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="web"), ("service:read:web",)),
     Case(CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service:read:web",), "entries"),
+    Case(CONFIG_ENTRY_NAMES, r.ConfigEntryQuery(name="web"), ("service:read:web",), "entries"),
+    Case(CONFIG_ENTRY_VALIDATE, r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="a"), ("service:write:a",)),
     Case(CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="proxy-defaults", entry={}), ("operator:write",)),
     Case(
         CONFIG_ENTRY_APPLY,

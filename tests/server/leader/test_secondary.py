@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALIDATE
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
@@ -95,6 +95,19 @@ async def test_write_stays_local_only_if_the_primary_is_too_old(link: Link) -> N
     link.error = RequestFailed("rpc: can't find method Internal.MeshConfiguration")
     await write(link.secondary, "service-defaults")
     assert read(link.secondary, "service-defaults")
+
+
+async def test_validation_uses_the_entries_of_the_primary_and_changes_nothing(link: Link) -> None:
+    link.error, store = None, link.primary.server.store
+    request = ConfigEntryRequest(op="upsert", kind="service-splitter", name="db", entry={"Splits": [{"Weight": 100}]})
+    with pytest.raises(RequestFailed, match="does not permit advanced routing"):
+        await link.secondary.call(CONFIG_ENTRY_VALIDATE, request)
+    await write(link.primary, "service-defaults", Protocol="http")
+    before = store.config_entries.list_kind("")
+    assert (await link.secondary.call(CONFIG_ENTRY_VALIDATE, request)).name == "db"
+    await link.secondary.call(CONFIG_ENTRY_VALIDATE, ConfigEntryRequest(op="delete", kind="service-defaults", name="db"))
+    after = store.config_entries.list_kind("")
+    assert (after.index, after.value) == (before.index, before.value)
 
 
 async def test_dependent_changes_arrive_after_an_outage_and_a_restore(link: Link) -> None:

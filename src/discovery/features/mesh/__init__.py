@@ -30,6 +30,8 @@ FEATURE: Final = Feature(
     methods=(
         schema.CONFIG_ENTRY_APPLY,
         schema.CONFIG_ENTRY_LIST,
+        schema.CONFIG_ENTRY_NAMES,
+        schema.CONFIG_ENTRY_VALIDATE,
         schema.CONFIG_ENTRY_RESOLVE,
         schema.CATALOG_GATEWAY_SERVICES,
         schema.DISCOVERY_CHAIN_GET,
@@ -46,5 +48,11 @@ FEATURE: Final = Feature(
         schema.CONNECT_CA_CONFIGURATION_SET,
     ),
     sections=schema.SECTIONS,
-    capabilities=(schema.INTERMEDIATES, schema.VAULT_AUTHORITY, schema.PROXY_READS, schema.ENTRY_REPLICATION),
+    capabilities=(
+        schema.INTERMEDIATES,
+        schema.VAULT_AUTHORITY,
+        schema.PROXY_READS,
+        schema.ENTRY_EDITING,
+        schema.ENTRY_REPLICATION,
+    ),
 )

@@ -177,6 +177,14 @@ class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
     intentions: list[Intention] = always(new_list)
 
 
+class ConfigEntryLocation(Record, frozen=True, kw_only=True):
+    """Entry that a request would change, and the datacenter that would execute it. Only its indexes are valid for `cas`."""
+
+    kind: str
+    name: str
+    datacenter: str
+
+
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
     """Query for a compiled discovery chain. The overrides are those of `ChainOverrides`."""
 
@@ -343,6 +351,8 @@ def needs_space(command: object) -> bool:
 
 CONFIG_ENTRY_APPLY: Final = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, write=True)
 CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", ConfigEntryQuery, IndexedConfigEntries)
+CONFIG_ENTRY_NAMES: Final = Method("ConfigEntry.Names", ConfigEntryQuery, IndexedConfigEntries)
+CONFIG_ENTRY_VALIDATE: Final = Method("ConfigEntry.Validate", ConfigEntryRequest, ConfigEntryLocation)
 CONFIG_ENTRY_RESOLVE: Final = Method("ConfigEntry.ResolveServiceConfig", ServiceConfigRequest, ServiceConfig)
 CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
@@ -364,6 +374,7 @@ AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertif
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
 VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
 PROXY_READS: Final = Capability("proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES), disposable=True)
+ENTRY_EDITING: Final = Capability("edit", methods=(CONFIG_ENTRY_NAMES, CONFIG_ENTRY_VALIDATE), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",
     commands=(ReplicationStart,),

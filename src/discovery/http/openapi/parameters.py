@@ -35,6 +35,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "consistent": _flag("Let the leader confirm its leadership before it replies."),
     "cursor": _parameter(_TEXT, "Cursor of the previous page."),
     "dc": _parameter(_TEXT, "Datacenter to query. Default: the datacenter of the agent."),
+    "delete": _flag("Check the deletion of the entry instead of its write."),
     "debug": _parameter(_INTEGER, "Format of the profile: 0 for pprof, 1 for text."),
     "destination": _parameter(_TEXT, "Destination service, or `*`."),
     "enable": _parameter(_BOOLEAN, "Whether to start or to end the maintenance mode."),
@@ -58,7 +59,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
         {"type": "string", "enum": ["trace", "debug", "info", "warn", "err", "error"]}, "Lowest level of the lines to return."
     ),
     "max_stale": _parameter(_DURATION, "Let any server reply whose data is not older than this."),
-    "name": _parameter(_TEXT, "Name of the service or event."),
+    "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),
     "node-checks": _flag("Add the checks of the nodes on which the service runs."),

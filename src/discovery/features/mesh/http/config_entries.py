@@ -1,4 +1,4 @@
-"""`/v1/config`: central configuration entries."""
+"""`/v1/config` and `/v1/config-entries`: central configuration entries."""
 
 import asyncio
 import hashlib
@@ -9,7 +9,13 @@ import msgspec
 
 from discovery.features.mesh import entry_body
 from discovery.features.mesh.entries.kinds import KINDS
-from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
+from discovery.features.mesh.schema import (
+    CONFIG_ENTRY_APPLY,
+    CONFIG_ENTRY_LIST,
+    CONFIG_ENTRY_NAMES,
+    CONFIG_ENTRY_VALIDATE,
+    ConfigEntryLocation,
+)
 from discovery.http.endpoints.access import server_decides
 from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import READ, Operation, documented
@@ -48,19 +54,41 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
     former_modules={"discovery.features.mesh.entries.": "discovery.config_entries."},
 )
 async def write(context: RequestContext) -> Reply:
+    request = await _read_change(context, "upsert")
+    if "cas" in context.params:
+        request = msgspec.structs.replace(request, op="upsert-cas", cas=parse_uint(context.params.get("cas")))
+    return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))
+
+
+@documented(
+    "Checks whether the servers would accept a configuration entry, and changes nothing.",
+    params=("token", "pretty", "delete"),
+    body=dict[str, Any],
+    reply=ConfigEntryLocation,
+)
+async def validate(context: RequestContext) -> Reply:
+    request = await _read_change(context, "delete" if "delete" in context.params else "upsert")
+    return context.json_reply(await context.call(CONFIG_ENTRY_VALIDATE, request))
+
+
+async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRequest:
     entry = await decode_entry(await context.read_body())
     context.require_addressable(entry["Name"])
-    has_cas = "cas" in context.params
-    request = ConfigEntryRequest(
-        op="upsert-cas" if has_cas else "upsert",
-        kind=entry["Kind"],
-        name=entry["Name"],
-        cas=parse_uint(context.params.get("cas")) if has_cas else 0,
-        entry=entry,
-        datacenter=context.api.agent.datacenter,
-        token=context.token,
+    datacenter = context.api.agent.datacenter
+    return ConfigEntryRequest(
+        op=operation, kind=entry["Kind"], name=entry["Name"], entry=entry, datacenter=datacenter, token=context.token
     )
-    return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))
+
+
+@documented(
+    "Lists kind and name of the configuration entries of all kinds.",
+    params=(*READ, "name"),
+    reply=list[dict[str, str]],
+)
+async def list_names(context: RequestContext) -> Reply:
+    request = ConfigEntryQuery(name=context.params.get("name"), **context.query_options())
+    reply, cache_policy = await context.read(CONFIG_ENTRY_NAMES, request)
+    return await context.query_reply(reply.entries, reply, cache_policy=cache_policy)
 
 
 def _to_record(entry: dict[str, Any]) -> Any:
@@ -133,4 +161,6 @@ async def delete(context: RequestContext) -> Reply:
 ROUTES: Final = (
     Route("/v1/config", {"PUT": write}, server_decides, refuses_namespace=True),
     Route("/v1/config/", {"GET": read, "DELETE": delete}, server_decides, refuses_namespace=True),
+    Route("/v1/config-entries", {"GET": list_names}, server_decides, originals=("/v1/config/",)),
+    Route("/v1/config-entries/validate", {"PUT": validate}, server_decides, originals=("/v1/config",)),
 )

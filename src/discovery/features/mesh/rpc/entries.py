@@ -53,10 +53,17 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
             write_here = partial(write, server, request)
             return await (write_here() if replicator is None else replicator.write(method, request, write_here))
 
-        server.add_endpoint(method, handle, rule=rule, is_write=True)
+        server.add_endpoint(method, handle, rule=rule, is_write=method.write)
 
-    add_write(
-        schema.CONFIG_ENTRY_APPLY, _write_entry, rule=Rule(check=access.check_entry_change, redact=access.redact_entry_error)
+    entry_change = Rule(check=access.check_entry_change, redact=access.redact_entry_error)
+    add_write(schema.CONFIG_ENTRY_APPLY, _write_entry, rule=entry_change)
+    # A method of its own, because an older server would ignore a new field of the request and execute the write.
+    add_write(schema.CONFIG_ENTRY_VALIDATE, _try_entry, rule=entry_change)
+    server.add_read(
+        schema.CONFIG_ENTRY_NAMES,
+        "entries",
+        lambda s, q: s.feature(MeshState).list_entry_names(q.name),
+        rule=Rule(filter=access.filter_entries),
     )
     server.add_read(
         schema.CONFIG_ENTRY_LIST,
@@ -95,7 +102,20 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
 
 
 async def _write_entry(server: ServerContext, request: r.ConfigEntryRequest) -> Any:
-    return await server.propose(await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request))
+    command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
+    entry = command.request.entry
+    if request.kind in ("control-plane-request-limit", "rate-limit") and entry and entry.get("Mode") != "disabled":
+        values = fields(kind=request.kind, name=command.request.name[:200])
+        _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
+    return await server.propose(command)
+
+
+async def _try_entry(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryLocation:
+    """Raise the error that the write would have, and change nothing."""
+    command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
+    await server.replica.finish_entry()
+    server.store.try_change(partial(server.store.feature(MeshState).handlers()[schema.ConfigEntryChange], command))
+    return schema.ConfigEntryLocation(kind=request.kind, name=command.request.name, datacenter=server.options.datacenter)
 
 
 async def _write_intention(server: ServerContext, request: schema.IntentionRequest) -> Any:
@@ -114,9 +134,6 @@ def _validate_config_entry(normalize: _Normalize, request: r.ConfigEntryRequest)
     if request.op in ("delete", "delete-cas"):
         return schema.ConfigEntryChange(replace(request, token=""))
     name, entry = normalize(request.kind, request.name, request.entry or {})
-    if request.kind in ("control-plane-request-limit", "rate-limit") and entry.get("Mode") != "disabled":
-        values = fields(kind=request.kind, name=name[:200])
-        _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
     return schema.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
 

@@ -13,13 +13,15 @@ from discovery.features.mesh.schema import (
     VaultCaChange,
 )
 from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
+from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
 from discovery.state.tables import Table
 
 from .connect_ca import ConnectCa
-from .intentions import Intentions
+from .intentions import INTENTIONS, Intentions, fits_in_entry
 from .service_intentions import ServiceIntentions
 
 _SOURCE_KEY: Final = "datacenter"
@@ -32,6 +34,7 @@ class State(FeatureState):
         super().__init__(core)
         self.connect_ca = ConnectCa(core.changes, core.topics)
         self.intentions = Intentions(core.changes, core.topics, core.config_entries)
+        self._topics = core.topics
         self._entries = core.config_entries
         self._service_intentions = ServiceIntentions(core.topics, core.config_entries, self.intentions)
         self._source: Table[str, str] = Table(core.changes)
@@ -62,6 +65,15 @@ class State(FeatureState):
     def list_entries(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return the entries of a kind as clients see them. An empty `kind` selects all stored entries."""
         return self._service_intentions.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
+
+    def list_entry_names(self, name: str) -> QueryResult[list[dict[str, str]]]:
+        """Return `Kind` and `Name` of the entries with this name, or of all if it is empty, in no particular order."""
+        names = {key: entry["Name"] for key, entry in self._entries.table.rows.items()}
+        for row in filter(fits_in_entry, self.intentions.table.rows.values()):
+            names.setdefault((SERVICE_INTENTIONS, fold(row.destination_name)), row.destination_name)
+        wanted = fold(name)
+        found = [{"Kind": kind, "Name": stored} for (kind, folded), stored in names.items() if wanted in ("", folded)]
+        return self._topics.read(found, CONFIG_ENTRIES, INTENTIONS)
 
     def read_configuration(self) -> QueryResult[MeshConfiguration]:
         """Return all stored entries and all intentions."""

@@ -5,7 +5,7 @@ import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/
 import { useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
-import { withParams } from "../../ui/static/core/router.js";
+import { link, withParams } from "../../ui/static/core/router.js";
 
 const CREATE = { label: "New intention", shortcut: "n", kind: "main", run: () => editIntention() };
 
@@ -29,7 +29,8 @@ export default function Intentions({ params }) {
         actions=${html`<${Actions} actions=${[CREATE]} needs=${[]} />`}>
         The first one that matches applies. Without a match, the default policy does.
       <//>
-      <${Tabs} tabs=${tabs} current=${access} href=${(id) => withParams({ access: id })}>
+      <${Tabs} tabs=${[...tabs, { id: "config", label: "Configuration" }]} current=${access}
+        href=${(id) => (id === "config" ? link(id) : withParams({ access: id }))}>
         <${FilterInput} label="Filter by service" />
       <//>
       <${IntentionList} intentions=${select(access).filter(matches)} view=${String(params)} />`;

@@ -89,7 +89,7 @@ export async function request(method, target, { body, params, signal, secret = t
   requireDatacenter(datacenter);
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
-  return { data: text ? parseJson(text) : null, headers: response.headers, size: text.length };
+  return { data: text ? parseJson(text) : null, text, headers: response.headers, size: text.length };
 }
 
 /** Read from any server, which also works without a leader. */

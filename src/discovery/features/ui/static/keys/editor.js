@@ -65,7 +65,7 @@ function Review({ name, stored, text, conflict, onBack, onSave }) {
     ${conflict ? html`<${Conflict} stored=${stored} exists=${conflict.ModifyIndex} lines=${lines} />` : changedLines}`;
 }
 
-function useUnsavedWarning(hasChanges) {
+export function useUnsavedWarning(hasChanges) {
   useLayoutEffect(() => {
     unsavedPage.set(hasChanges ? location.href : "");
     return () => unsavedPage.set("");

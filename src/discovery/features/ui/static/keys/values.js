@@ -26,7 +26,7 @@ export function isJson(text) {
 }
 
 /** Indent valid JSON. Parsing and encoding it would round long numbers and reorder properties. */
-function formatJson(text) {
+export function formatJson(text) {
   let depth = 0;
   const newLine = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
   function formatToken(token) {

@@ -1,0 +1,45 @@
+/** @file Reads, validation and conditional writes of configuration entries. Entries stay text, which keeps long numbers exact. */
+import { cli, shell } from "../../../ui/static/actions/confirm.js";
+import { path, request, send } from "../../../ui/static/core/api.js";
+import { link } from "../../../ui/static/core/router.js";
+import { formatJson } from "../../../ui/static/keys/values.js";
+
+const COMPUTED_FIELD = /,\n {2}"(CreateIndex|ModifyIndex|Hash)": \d+/g;
+
+const toBytes = (text) => new TextEncoder().encode(text);
+
+export const entryLink = ({ Kind, Name }) => link("config", Kind, Name);
+
+/** Return `text` and `index` of an entry. If it does not exist, they are empty and 0. */
+export async function readEntry({ Kind, Name }, options) {
+  // The browser would log the status 404 of a missing entry as an error.
+  const names = await request("GET", path`config-entries?name=${Name}`, options);
+  if (!names.data.some((entry) => entry.Kind === Kind)) return { text: "", index: 0 };
+  const { data, text } = await request("GET", path`config/${Kind}/${Name}`, options);
+  return { text: formatJson(text).replace(COMPUTED_FIELD, ""), index: data.ModifyIndex };
+}
+
+/**
+ * Let the servers check a change. Return its `Kind` and `Name`, and the `stored` entry that it would replace.
+ * The primary datacenter executes the writes of the others, so the entry and its index come from there.
+ */
+async function check(target, body) {
+  const location = await send("PUT", target, body);
+  return { ...location, stored: await readEntry(location, { params: { dc: location.Datacenter } }) };
+}
+
+export const checkWrite = (text) => check("config-entries/validate", toBytes(text));
+export const checkDeletion = ({ Kind, Name }) => check("config-entries/validate?delete", { Kind, Name });
+
+/** Execute a checked change. Return false if the entry has changed since the check. */
+export const writeEntry = ({ stored }, text) => send("PUT", `config?cas=${stored.index}`, toBytes(text));
+export const deleteEntry = ({ Kind, Name, stored }) => send("DELETE", path`config/${Kind}/${Name}?cas=${stored.index}`);
+
+export function writeCommand({ Kind, stored }, text) {
+  const command = cli("config write", `-cas -modify-index ${stored.index}`);
+  // A private key does not belong into the history of a shell.
+  return Kind === "inline-certificate" ? `${command} entry.json` : `${command} - <<'END'\n${text.trim()}\nEND`;
+}
+
+export const deleteCommand = ({ Kind, Name, stored }) =>
+  cli("config delete", shell`-kind ${Kind} -name ${Name} -cas -modify-index ${stored.index}`);
