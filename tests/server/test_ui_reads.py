@@ -2,15 +2,17 @@
 
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.features.ui.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
 from discovery.features.ui.reads.reader import search_keys
 from discovery.features.ui.reads.recent_changes import list_changes
 from discovery.features.ui.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c
-from discovery.model.records import HealthCheck, NodeService
+from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
@@ -34,14 +36,23 @@ def register(node: str, service: str = "", service_id: str = "", time: str = "",
     return c.Register(RegisterRequest(node=node, address="10.0.0.1", service=instance, checks=checks), time)
 
 
+def as_sidecar(command: c.Register, destination: str, destination_id: str = "") -> c.Register:
+    assert command.request.service is not None
+    proxy = Proxy(destination_service_name=destination, destination_service_id=destination_id)
+    service = replace(command.request.service, kind="connect-proxy", port=21000, proxy=proxy)
+    return replace(command, request=replace(command.request, service=service))
+
+
 def draw_command(rng: random.Random) -> c.Command:
     node, service_id, check_id = rng.choice(["n1", "N1", "Db"]), rng.choice(["", "a", "B"]), rng.choice(["x", "y", "serfHealth"])
     if rng.random() < 0.25:
         return c.Deregister(DeregisterRequest(node=node, service_id=service_id, check_id=rng.choice(["", check_id])))
     service = rng.choice(["", "web", "Web", "db"]) if service_id else ""
-    return register(
-        node, service, service_id, str(rng.random()), **{check_id: rng.choice(["passing", "warning", "critical", "?"])}
-    )
+    status = rng.choice(["passing", "warning", "critical", "?"])
+    command = register(node, service, service_id, str(rng.random()), **{check_id: status})
+    if service and rng.random() < 0.4:
+        return as_sidecar(command, rng.choice(["web", "db"]), rng.choice(["A", "b"]))
+    return command
 
 
 @pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
@@ -81,6 +92,49 @@ def test_each_instance_counts_for_one_state() -> None:
     assert (row.passing, row.warning, row.maintenance, row.critical, row.on_failed_nodes) == (1, 1, 1, 1, 1)
     assert reply.failed_nodes == [row.problem]
     assert (row.problem.node, row.problem.since, row.changed_at) == ("n4", "T", "T")
+
+
+@pytest.mark.parametrize(
+    ("own", "sidecar", "expected"),
+    [
+        ({"a": "critical"}, "critical", ("critical", False)),
+        ({"a": "passing"}, "critical", ("critical", True)),
+        ({"a": "warning"}, "critical", ("critical", True)),
+        ({"a": "warning"}, "passing", ("warning", False)),
+        ({"_service_maintenance:web": "critical"}, "critical", ("maintenance", False)),
+    ],
+)
+@pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
+def test_sidecar_counts_for_its_instance(
+    kind: type[RowCache], own: dict[str, str], sidecar: str, expected: tuple[str, bool]
+) -> None:
+    store = StateStore(SCHEMA)
+    store.apply([register("n1", "web", **own), as_sidecar(register("n1", "proxy", listens=sidecar), "Web")])
+    (row,) = finish(kind(store, None).read(0)).rows
+    assert (row.problem.status, row.problem.of_sidecar) == expected
+    assert row.passing + row.warning + row.critical + row.maintenance == 1
+
+
+def test_proxy_is_a_row_while_its_instance_is_missing() -> None:
+    store = StateStore(SCHEMA)
+    cache = ServiceRowCache(store, None)
+    store.apply([register("n2", "web"), as_sidecar(register("n1", "proxy"), "web")])
+    first = finish(cache.read(0))
+    assert [row.name for row in first.rows] == ["proxy", "web"]
+    store.apply([register("n1", "web")])
+    second = finish(cache.read(first.index))
+    assert second.removed == ["proxy"]
+    store.apply([c.Deregister(DeregisterRequest(node="n1", service_id="web"))])
+    assert [row.name for row in finish(cache.read(second.index)).rows] == ["proxy", "web"]
+
+
+@pytest.mark.parametrize(("readable", "critical"), [("web", 0), ("proxy", 1)])
+def test_sidecar_is_not_folded_across_permissions(readable: str, critical: int) -> None:
+    store = StateStore(SCHEMA)
+    store.apply([register("n1", "web"), as_sidecar(register("n1", "proxy", listens="critical"), "web")])
+    authorizer = Mock(allows=lambda resource, _access, name: resource == "node" or name == readable)
+    assert [(row.name, row.critical) for row in finish(ServiceRowCache(store, authorizer).read(0)).rows] == [(readable, critical)]
+    assert [row.critical for row in finish(NodeRowCache(store, authorizer).read(0)).rows] == [critical]
 
 
 def test_all_rows_are_returned_if_changes_are_unknown() -> None:

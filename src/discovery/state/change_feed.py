@@ -22,6 +22,7 @@ from discovery.model.requests import Change, ChangesRequest
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_tables import Key, with_status_time
 from .kv import KVStore
+from .services import destination_id
 from .tables import Steps
 from .watches import PREFIX
 
@@ -47,6 +48,7 @@ class ChangeRecord(msgspec.Struct, frozen=True, gc=False):
     """Change of an item. `services` has the service names of an instance or check before and after the change.
 
     `service_ids` has the same for a check by ID. `former_node` is the name that a changed node had, as it was spelled.
+    `destination_ids` has the instances that a proxy serves before and after the change.
     """
 
     index: int
@@ -54,6 +56,7 @@ class ChangeRecord(msgspec.Struct, frozen=True, gc=False):
     services: tuple[str, ...] = ()
     service_ids: tuple[str, ...] = ()
     former_node: str = ""
+    destination_ids: tuple[str, ...] = ()
 
 
 _Row = Node | NodeService | HealthCheck | None
@@ -139,7 +142,7 @@ class ChangeFeed:
                 if node is None:
                     former_nodes = former_nodes or (yield from _find_former_nodes(journal, catalog))
                     node = former_nodes.get(key[0])
-                self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, new)))
+                self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, new), destination_ids=_destinations(old, new)))
                 if node and (old or new):
                     self._add_transition(Transition(index, time, node.node, old, new))
             elif table is catalog.checks:
@@ -278,6 +281,12 @@ class _Filter:
 def _service_names(*versions: NodeService | HealthCheck | None) -> tuple[str, ...]:
     names = (version.service if isinstance(version, NodeService) else version.service_name for version in versions if version)
     return tuple(set(names))
+
+
+def _destinations(old: NodeService | None, new: NodeService | None) -> tuple[str, ...]:
+    if not (old and old.kind) and not (new and new.kind):
+        return ()
+    return tuple(filter(None, (destination_id(version) for version in (old, new) if version)))
 
 
 def _first_batch(changes: list[ChangeRecord]) -> list[ChangeRecord]:

@@ -24,6 +24,16 @@ def connect_name(service: NodeService) -> str | None:
     return fold(service.service) if service.connect.native else None
 
 
+def destination_id(service: NodeService) -> str | None:
+    """Return the folded ID of the instance on the same node that a proxy serves. None: this is not a proxy.
+
+    A proxy without `DestinationServiceID` serves the instance that has the default ID, which is the name of its service.
+    """
+    if service.kind != CONNECT_PROXY:
+        return None
+    return fold(service.proxy.destination_service_id or service.proxy.destination_service_name)
+
+
 def validate_service(service: NodeService) -> NodeService:
     """Refuse an invalid service. Return it with its name as the id if it has no id. Raises `InvalidRequest`."""
     service = fill_default_port(service)

@@ -16,7 +16,10 @@ MAX_RESULTS = 1000
 
 
 class Problem(Record, frozen=True, kw_only=True):
-    """Check that is not passing, with the beginning of its output. `status` may also be `maintenance`."""
+    """Check that is not passing, with the beginning of its output. `status` may also be `maintenance`.
+
+    `of_sidecar`: the check belongs to the sidecar of the instance, and `service_id` is that of the sidecar.
+    """
 
     node: str
     service_id: str = ""
@@ -25,10 +28,11 @@ class Problem(Record, frozen=True, kw_only=True):
     status: str
     output: str = ""
     since: str = ""
+    of_sidecar: bool = False
 
 
 class HealthRow(Record, frozen=True, kw_only=True):
-    """Service or node, with the number of its instances in each state.
+    """Service or node, with the number of its instances in each state. A sidecar is a part of its instance.
 
     `meta` has texts `key=value`. `on_failed_nodes` is a part of `critical`. `changed_at` is the latest change of a check's
     status. Only nodes have `address`, and `status`, which is that of their own checks.

@@ -1,4 +1,8 @@
-"""Health of each service and each node in one row. A row is built when it is first read after a change."""
+"""Health of each service and each node in one row. A row is built when it is first read after a change.
+
+A sidecar does not count as an instance. Its checks count for the instance that it serves. `static/core/instances.js` applies the
+same rules to the pages that list instances.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -12,11 +16,13 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.features.ui.schema import HealthRow, HealthRows, Problem
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
-from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING
+from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService
+from discovery.model.service_rules import CONNECT_PROXY
 from discovery.state import change_feed
-from discovery.state.catalog import Catalog, node_checks_topic, node_topic, service_topic
+from discovery.state.catalog import Catalog, connect_topic, node_checks_topic, node_topic, service_topic
 from discovery.state.catalog_tables import Key
 from discovery.state.change_feed import ChangeRecord
+from discovery.state.services import destination_id
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 
@@ -71,6 +77,17 @@ def _add_checks(catalog: Catalog, instance: Key, health: _Health) -> _Health:
     return _Health(problem, changed_at)
 
 
+def _add_sidecars(catalog: Catalog, sidecars: Iterable[Key], health: _Health) -> _Health:
+    """Return `health` of an instance together with its sidecars. A sidecar decides only if it is in a worse state."""
+    for key in sorted(sidecars):
+        sidecar, problem = _add_checks(catalog, key, _NO_CHECKS), health.problem
+        # The alias check of a sidecar is critical while its instance is in maintenance.
+        if sidecar.problem and health.state != MAINTENANCE and _URGENCY[sidecar.state] > _URGENCY[health.state]:
+            problem = replace(sidecar.problem, of_sidecar=True)
+        health = _Health(problem, max(health.changed_at, sidecar.changed_at))
+    return health
+
+
 class _Totals:
     """Sum of the instances of a row."""
 
@@ -110,7 +127,8 @@ class RowCache(ABC):
         self.lock = asyncio.Lock()
         self._store = store
         self._authorizer = authorizer
-        self._rows: dict[str, HealthRow] = {}
+        self._rows: dict[str, HealthRow | None] = {}
+        """None: the name has no row, for example because all its instances are sidecars."""
         self._index = 0
         """Index up to which changed rows have been dropped."""
         self._node_health: dict[str, _Health] = {}
@@ -128,6 +146,13 @@ class RowCache(ABC):
     def _list_topics(self, name: str) -> tuple[Topic, ...]:
         """Return the topics of a row. They decide about it if the feed no longer has all changes."""
 
+    def _list_dependents(self, name: str) -> Iterable[str]:
+        """Return the names of the rows that depend on which instances the service `name` has."""
+        return ()
+
+    def _drop(self, name: str) -> None:
+        self._rows.pop(name, None)
+
     @abstractmethod
     def _build(self, name: str) -> Steps[HealthRow | None]:
         """Return a row, or None if it does not exist."""
@@ -139,18 +164,19 @@ class RowCache(ABC):
         rows, removed = [], []
         names = sorted(self._list_names() if changed is None else changed)
         yield
-        for name in names:
-            if row := self._rows.get(name):
-                rows.append(row)
-                if len(rows) % _CACHED_ROWS_PER_STEP:
-                    continue
-            elif self._may_read(self._resource, name):
-                if row := (yield from self._build(name)):
+        for position, name in enumerate(names):
+            is_cached = name in self._rows
+            if is_cached or self._may_read(self._resource, name):
+                row = self._rows[name] if is_cached else (yield from self._build(name))
+                # The names of removed rows must not fill the cache.
+                if row or changed is None:
                     self._rows[name] = row
+                if row:
                     rows.append(row)
                 elif changed is not None:
                     removed.append(name)
-            yield
+            if not is_cached or not position % _CACHED_ROWS_PER_STEP:
+                yield
         failed_nodes = yield from self._list_failed_nodes()
         return HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
 
@@ -159,7 +185,7 @@ class RowCache(ABC):
         changed = yield from self._find_changed(self._index)
         for name in list(self._rows) if changed is None else changed:
             if changed is not None or not self._store.is_unchanged(self._list_topics(name), self._index):
-                self._rows.pop(name, None)
+                self._drop(name)
             yield
         self._node_health.clear()
         self._index = index
@@ -169,10 +195,18 @@ class RowCache(ABC):
         if not 0 < since <= self._store.index or not feed.is_complete_after(since):
             return None
         names: set[str] = set()
+        registered: set[str] = set()
         for record in feed.iterate_after(since):
             yield
+            if record.item[0] == change_feed.SERVICE:
+                registered.update(record.services)
             for name in self._list_affected(record) if record.item[0] != change_feed.KEY else ():
                 names.add(name)
+                yield
+        for name in registered:
+            yield
+            for dependent in self._list_dependents(name):
+                names.add(dependent)
                 yield
         return names
 
@@ -191,6 +225,26 @@ class RowCache(ABC):
             health = self._node_health[node] = _add_checks(self._store.catalog, (node, ""), _NO_CHECKS)
         return health
 
+    def _find_destination(self, key: Key, proxy: NodeService) -> Key | None:
+        """Return the instance whose sidecar `proxy` is. None: there is no such instance, or the token may not read both."""
+        if (service_id := destination_id(proxy)) is None:
+            return None
+        service = self._store.catalog.services.rows.get((key[0], service_id))
+        if service is None or service.kind or fold(service.service) != fold(proxy.proxy.destination_service_name):
+            return None
+        is_readable = self._may_read(SERVICE, service.service) and self._may_read(SERVICE, proxy.service)
+        return (key[0], service_id) if is_readable else None
+
+    def _find_sidecars(self, candidates: Iterable[Key]) -> Steps[dict[Key, list[Key]]]:
+        """Return the sidecars among `candidates`, by the instance that they serve."""
+        sidecars: dict[Key, list[Key]] = {}
+        for key in tuple(candidates):
+            service = self._store.catalog.services.rows.get(key)
+            if service is not None and (destination := self._find_destination(key, service)):
+                sidecars.setdefault(destination, []).append(key)
+            yield
+        return sidecars
+
     def _may_read(self, resource: str, name: str) -> bool:
         return self._authorizer is None or self._authorizer.allows(resource, Access.READ, name)
 
@@ -198,36 +252,66 @@ class RowCache(ABC):
 class ServiceRowCache(RowCache):
     _resource = SERVICE
 
+    def __init__(self, store: StateStore, authorizer: Authorizer | None) -> None:
+        super().__init__(store, authorizer)
+        self._mesh_topics: dict[str, tuple[Topic, ...]] = {}
+        """Topics of the proxies or of the destinations that a row had when it was built."""
+
+    def _drop(self, name: str) -> None:
+        super()._drop(name)
+        self._mesh_topics.pop(name, None)
+
     def _list_names(self) -> Iterable[str]:
         return self._store.catalog.services.tag_counts
 
     def _list_topics(self, name: str) -> tuple[Topic, ...]:
-        return (service_topic(fold(name)),)
+        proxies = (connect_topic(fold(name)),) if self._store.catalog.services.by_connect_name[fold(name)] else ()
+        return service_topic(fold(name)), *proxies, *self._mesh_topics.get(name, ())
+
+    def _list_dependents(self, name: str) -> Iterable[str]:
+        services = self._store.catalog.services
+        return (proxy.service for proxy in map(services.rows.get, tuple(services.by_connect_name[fold(name)])) if proxy)
 
     def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
         kind, node = record.item[:2]
-        if kind == change_feed.SERVICE:
-            return record.services
         services = self._store.catalog.services
-        affects_all = kind == change_feed.NODE or "" in record.service_ids
-        keys = list(services.by_node[node]) if affects_all else [(node, fold(each)) for each in record.service_ids]
-        return (service.service for service in map(services.rows.get, keys) if service is not None)
+        if kind == change_feed.SERVICE:
+            yield from record.services
+            keys = [(node, each) for each in record.destination_ids]
+        elif kind == change_feed.NODE or "" in record.service_ids:
+            keys = list(services.by_node[node])
+        else:
+            keys = [(node, fold(each)) for each in record.service_ids]
+        for service in filter(None, map(services.rows.get, keys)):
+            yield service.service
+            if service.kind and (destination := services.rows.get((node, destination_id(service) or ""))):
+                yield destination.service
 
     def _build(self, name: str) -> Steps[HealthRow | None]:
         catalog, totals, kind = self._store.catalog, _Totals(), None
         tags: set[str] = set()
         meta: set[str] = set()
+        proxies = catalog.services.by_connect_name[fold(name)]
+        topics: set[Topic] = {connect_topic(fold(name))} if proxies else set()
+        sidecars = (yield from self._find_sidecars(proxies)) if proxies else {}
         for key in tuple(catalog.services.by_name[fold(name)]):
             yield
             service = catalog.services.rows.get(key)
             if service is None or service.service != name or not self._may_read(NODE, catalog.nodes.rows[key[0]].node):
                 continue
+            if service.kind == CONNECT_PROXY:
+                topics.add(service_topic(fold(service.proxy.destination_service_name)))
+                if self._find_destination(key, service):
+                    continue
             kind = service.kind
-            totals.add(_add_checks(catalog, key, self._find_node_health(key[0])))
+            health = _add_checks(catalog, key, self._find_node_health(key[0]))
+            totals.add(_add_sidecars(catalog, sidecars[key], health) if key in sidecars else health)
             if len(tags) < _MAX_LABELS:
                 tags.update(service.tags)
             if len(meta) < _MAX_LABELS:
                 meta.update(_format_meta(service.meta))
+        if topics:
+            self._mesh_topics[name] = tuple(topics)
         if kind is None:
             return None
         return totals.build_row(name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None)
@@ -252,10 +336,12 @@ class NodeRowCache(RowCache):
         if node is None or node.node != name:
             return None
         own = self._find_node_health(fold(name))
-        for key in tuple(catalog.services.by_node[fold(name)]):
+        keys = tuple(catalog.services.by_node[fold(name)])
+        sidecars = yield from self._find_sidecars(keys)
+        for key in keys:
             yield
             service = catalog.services.rows.get(key)
-            if service is not None and self._may_read(SERVICE, service.service):
-                totals.add(_add_checks(catalog, key, own))
+            if service is not None and self._may_read(SERVICE, service.service) and not self._find_destination(key, service):
+                totals.add(_add_sidecars(catalog, sidecars.get(key, ()), _add_checks(catalog, key, own)))
         row = totals.build_row(name=name, address=node.address, status=own.state, meta=sorted(_format_meta(node.meta)) or None)
         return replace(row, problem=own.problem or row.problem, changed_at=row.changed_at or own.changed_at)
