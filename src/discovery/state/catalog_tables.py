@@ -57,11 +57,13 @@ class ServiceTable(Table[Key, NodeService]):
         self.by_node: SortedIndex[str, Key, NodeService] = SortedIndex(lambda key, _service: (key[0],), by_key=True)
         self.by_name: SortedIndex[str, Key, NodeService] = SortedIndex(lambda _key, service: (fold(service.service),))
         self.by_connect_name: Index[str, Key, NodeService] = Index(_connect_names)
+        self.by_upstream: Index[str, Key, NodeService] = Index(_upstream_names)
+        """Proxies by the folded names of their upstreams."""
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The tag None counts all instances of the name."""
         self.changed_names: dict[tuple[str, str | None], int] = {}
         """Names and tags that the current command added (1) or removed (-1). Opposite changes cancel out."""
-        super().__init__(changes, self.by_node, self.by_name, self.by_connect_name)
+        super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         super()._set_row(key, old, new)
@@ -102,6 +104,11 @@ class ServiceTable(Table[Key, NodeService]):
 def _connect_names(_key: Key, service: NodeService) -> tuple[str, ...]:
     name = connect_name(service)
     return () if name is None else (name,)
+
+
+def _upstream_names(_key: Key, service: NodeService) -> tuple[str, ...]:
+    upstreams = service.proxy.upstreams
+    return tuple({fold(upstream.destination_name) for upstream in upstreams}) if upstreams else ()
 
 
 class CheckTable(Table[Key, HealthCheck]):

@@ -40,6 +40,7 @@ from discovery.features.mesh.schema import (
     INTENTION_LIST,
     INTENTION_MATCH,
     INTERNAL_MESH_CONFIGURATION,
+    INTERNAL_TOPOLOGY,
     CaConfiguration,
     CaConfigurationRequest,
     CaSignRequest,
@@ -51,6 +52,7 @@ from discovery.features.mesh.schema import (
     IntentionQueryRequest,
     IntentionRequest,
     ServiceConfigRequest,
+    TopologyRequest,
 )
 from discovery.features.ranges.schema import control as ranges
 from discovery.features.ranges.schema.routing import ROUTES, RoutesRequest
@@ -210,6 +212,7 @@ CASES: Final = (
     ),
     Case(CONFIG_ENTRY_RESOLVE, ServiceConfigRequest(name="web"), ("service:read:web",)),
     Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
+    Case(INTERNAL_TOPOLOGY, TopologyRequest(name="web"), ("service:read:web",)),
     Case(DISCOVERY_CHAIN_GET, DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
     Case(INTENTION_GET, IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),

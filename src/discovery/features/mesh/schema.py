@@ -12,7 +12,16 @@ from discovery.model.discovery_chain import Chain
 from discovery.model.gateway_services import GatewayService, Named
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_dict, new_list, null
-from discovery.model.records import AccessLogs, EnvoyExtension, Expose, MeshGateway, Record, TransparentProxy
+from discovery.model.records import (
+    PASSING,
+    AccessLogs,
+    EnvoyExtension,
+    Expose,
+    HealthCheck,
+    MeshGateway,
+    Record,
+    TransparentProxy,
+)
 from discovery.model.requests import (
     ConfigEntryQuery,
     ConfigEntryRequest,
@@ -243,6 +252,74 @@ class IndexedGatewayServices(QueryMeta, frozen=True, kw_only=True):
     services: list[GatewayService] = always(new_list)
 
 
+class TopologyRequest(QueryOptions, frozen=True, kw_only=True):
+    name: str = always(str)
+
+
+class Decision(Record, frozen=True, kw_only=True):
+    """Decision about a connection. `action` is allow or deny, or empty if `rules` HTTP rules decide about each request.
+
+    `source` and `destination` are those of the deciding intention. They are empty if the default policy decides.
+    """
+
+    action: str = ""
+    source: str = ""
+    destination: str = ""
+    rules: int = 0
+
+
+class EndpointHealth(Record, frozen=True, kw_only=True):
+    """Numbers of the instances that accept mesh connections for a service, and the worst of their checks."""
+
+    passing: int = always(int)
+    warning: int = always(int)
+    critical: int = always(int)
+    problem: HealthCheck | None = None
+
+
+class Neighbour(Record, frozen=True, kw_only=True):
+    """Caller or upstream of a service. The name `*` stands for all others. `kind` is empty, ingress-gateway or prepared_query.
+
+    `is_used`: a proxy or gateway has the connection, and not only an intention names it. `via` is the upstream whose discovery
+    chain leads to the destination, if it has a different name. `gateway` is the terminating gateway of an upstream. `status` is
+    that of the connection. `decision` and `health` are missing if they are unknown or hidden.
+    """
+
+    name: str
+    kind: str = ""
+    datacenter: str = ""
+    peer: str = ""
+    is_used: bool = False
+    via: str = ""
+    gateway: str = ""
+    status: str = always(lambda: PASSING)
+    decision: Decision | None = None
+    health: EndpointHealth | None = None
+
+
+class Topology(Record, frozen=True, kw_only=True):
+    """Neighbours of a service, problems first. The totals include those beyond the limit of a reply.
+
+    `is_enabled`: the mesh is. `is_filtered`: the rules of the token could hide a neighbour. `kind` is that of the service's
+    gateway entry. `proxies` includes native instances. `gateway` is the terminating gateway of the service.
+    """
+
+    is_enabled: bool = always(bool)
+    is_filtered: bool = False
+    is_transparent: bool = False
+    kind: str = ""
+    proxies: int = always(int)
+    gateway: str = ""
+    callers: list[Neighbour] = always(new_list)
+    upstreams: list[Neighbour] = always(new_list)
+    total_callers: int = always(int)
+    total_upstreams: int = always(int)
+
+
+class IndexedTopology(QueryMeta, frozen=True, kw_only=True):
+    topology: Topology = always(Topology)
+
+
 class IntentionRequest(Request, frozen=True, kw_only=True):
     """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
 
@@ -357,6 +434,7 @@ CONFIG_ENTRY_RESOLVE: Final = Method("ConfigEntry.ResolveServiceConfig", Service
 CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
+INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)
 INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
 INTENTION_GET: Final = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
 INTENTION_LIST: Final = Method("Intention.List", DCSpecificRequest, IndexedIntentions)
@@ -373,7 +451,9 @@ AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertif
 
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
 VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
-PROXY_READS: Final = Capability("proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES), disposable=True)
+PROXY_READS: Final = Capability(
+    "proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES, INTERNAL_TOPOLOGY), disposable=True
+)
 ENTRY_EDITING: Final = Capability("edit", methods=(CONFIG_ENTRY_NAMES, CONFIG_ENTRY_VALIDATE), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",

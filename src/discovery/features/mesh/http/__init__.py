@@ -2,6 +2,6 @@
 
 from typing import Final
 
-from . import config_entries, connect_ca, discovery_chain, intentions
+from . import config_entries, connect_ca, discovery_chain, intentions, topology
 
-ROUTES: Final = (*config_entries.ROUTES, *connect_ca.ROUTES, *discovery_chain.ROUTES, *intentions.ROUTES)
+ROUTES: Final = (*config_entries.ROUTES, *connect_ca.ROUTES, *discovery_chain.ROUTES, *intentions.ROUTES, *topology.ROUTES)

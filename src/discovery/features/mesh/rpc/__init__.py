@@ -16,7 +16,7 @@ from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
-from . import entries, proxies
+from . import entries, proxies, topology
 from .connect_ca import ConnectCaEndpoints
 
 
@@ -35,6 +35,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     ConnectCaEndpoints(server, authority)
     entries.install(server, primary)
     proxies.install(server)
+    topology.install(server)
     bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=is_primary)
     server.add_leader_task(bootstrap.run)
     server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))

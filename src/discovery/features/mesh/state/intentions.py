@@ -7,7 +7,7 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
-from itertools import chain
+from itertools import chain, product
 from typing import Final
 
 import msgspec
@@ -97,6 +97,24 @@ class _EntrySources:
                 self.by_destination[name] = read_sources(new)
 
 
+class DestinationRules:
+    """Intentions that match one destination, by precedence."""
+
+    def __init__(self, intentions: Iterable[Intention]) -> None:
+        self.intentions = _sort_by_precedence(intentions)
+        self._positions: dict[ServiceName, int] = {}
+        """Position of the first intention of each local source, which may have wildcards."""
+        for position, intention in enumerate(self.intentions):
+            if intention.has_local_source:
+                self._positions.setdefault(_source(intention), position)
+
+    def find_deciding(self, source: ServiceName) -> Intention | None:
+        """Return the intention that decides about `source`, or None if the default policy does."""
+        patterns = product((source[0], WILDCARD), (source[1], WILDCARD))
+        position = min((self._positions[each] for each in patterns if each in self._positions), default=None)
+        return None if position is None else self.intentions[position]
+
+
 class Intentions:
     """Intentions by id. Reads also return the sources of `service-intentions` entries, which have no id."""
 
@@ -105,7 +123,8 @@ class Intentions:
         self._by_destination: Index[str, str, Intention] = Index(
             lambda _id, intention: [fold(intention.destination_name)] if fits_in_entry(intention) else []
         )
-        self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination)
+        self._outside_entries: Index[bool, str, Intention] = Index(lambda _id, one: [] if fits_in_entry(one) else [True])
+        self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination, self._outside_entries)
         self._sources = _EntrySources()
         entries.table.observers.append(self._sources.update)
         self._changes = changes
@@ -221,19 +240,23 @@ class Intentions:
         matches = [_sort_by_precedence(row for row in self._all() if _matches(row, by, service)) for service in services]
         return self._topics.read(list(map(self._with_entry_indexes, matches)), INTENTIONS)
 
+    def list_from(self, source: str) -> list[Intention]:
+        """Return the intentions that name a local service as their source, in no particular order."""
+        return [one for one in self._all() if one.source_name == source and one.has_local_source]
+
+    def find_rules(self, destination: ServiceName) -> DestinationRules:
+        """Return the intentions that decide about the connections to a service."""
+        in_entries = (one for name in {destination[1], WILDCARD} for one in self.list_to(name))
+        others = (self.table.rows[key] for key in self._outside_entries[True])
+        return DestinationRules(one for one in chain(in_entries, others) if _matches(one, "destination", destination))
+
     def allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
         """Return whether `source` may connect to `destination`, or None if no intention matches.
 
         As in Consul, the name of the source is case-sensitive and that of the destination is not.
         """
-        for intention in _sort_by_precedence(self._all()):
-            if (
-                intention.has_local_source
-                and _covers(_source(intention), source)
-                and _matches(intention, "destination", destination)
-            ):
-                return intention.action == "allow"
-        return None
+        intention = self.find_rules(destination).find_deciding(source)
+        return None if intention is None else intention.action == "allow"
 
 
 def _sort_by_precedence(intentions: Iterable[Intention]) -> list[Intention]:

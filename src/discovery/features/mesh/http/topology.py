@@ -1,0 +1,25 @@
+"""`/v1/internal/ui/topology`: neighbours of a service, for our web interface. Consul does not have this endpoint."""
+
+from typing import Final
+
+from discovery.features.mesh.schema import INTERNAL_TOPOLOGY, Topology, TopologyRequest
+from discovery.http.endpoints.access import server_decides
+from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
+from discovery.http.request.context import RequestContext
+from discovery.http.response.reply import Reply
+from discovery.http.routes import CATALOG_READS, Route, without_namespaces
+from discovery.model.errors import InvalidRequest
+
+
+@documented("Lists the callers and the upstreams of a service.", params=(*COMMON, *CONSISTENCY, "service"), reply=Topology)
+async def read(context: RequestContext) -> Reply:
+    name = context.params.get("service")
+    if not name:
+        raise InvalidRequest("Missing service name: set the parameter service")
+    reply = await context.call(INTERNAL_TOPOLOGY, TopologyRequest(name=name, **context.query_options()))
+    return await context.query_reply(reply.topology, reply)
+
+
+_ORIGINALS: Final = (*CATALOG_READS, "/v1/connect/intentions/match", "/v1/discovery-chain/", "/v1/catalog/gateway-services/")
+
+ROUTES: Final = without_namespaces(Route("/v1/internal/ui/topology", {"GET": read}, server_decides, originals=_ORIGINALS))

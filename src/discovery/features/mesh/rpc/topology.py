@@ -1,0 +1,324 @@
+"""Neighbours of a service in the mesh: its callers and the services that it calls, with the decisions of the intentions."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.permissions import INTENTION, NODE, SERVICE, Access
+from discovery.features.mesh import schema
+from discovery.features.mesh.schema import Decision, EndpointHealth, Intention, Neighbour
+from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.intentions import DestinationRules
+from discovery.model.config_entries import WILDCARD
+from discovery.model.discovery_chain import Chain, ChainOverrides
+from discovery.model.gateway_services import INGRESS, TERMINATING, list_gateway_services
+from discovery.model.identifiers import fold
+from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, NodeService, Upstream
+from discovery.server.access.call import READ, Rule, requires
+from discovery.server.context import ServerContext
+from discovery.state.catalog_tables import Key
+from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN, related_services
+from discovery.tasks import Pauses, in_batches
+
+MAX_NEIGHBOURS: Final = 500
+"""Limit for each side of a reply."""
+_MAX_OUTPUT: Final = 512
+_NAMESPACE: Final = "default"
+_PREPARED_QUERY: Final = "prepared_query"
+_URGENCY: Final = {CRITICAL: 0, WARNING: 1, PASSING: 2}
+
+
+def install(server: ServerContext) -> None:
+    # The handler filters the neighbours itself, before it counts and limits them.
+    rule = Rule(check=requires(SERVICE, READ, lambda request: request.name))
+    server.add_endpoint(schema.INTERNAL_TOPOLOGY, partial(_read, server), rule=rule, allow_stale=True)
+
+
+async def _read(server: ServerContext, request: schema.TopologyRequest) -> schema.IndexedTopology:
+    # In the middle of a replay, a stale read would miss denials.
+    await server.replica.finish_replay()
+    authorizer = (await server.identities.resolve(request.token)).authorizer
+    topology = await _TopologyReader(server, authorizer, request.name).read()
+    return server.build_reply(schema.IndexedTopology, request, server.store.index or 1, topology=topology)
+
+
+class _Target(NamedTuple):
+    """Identity of a neighbour. `datacenter` is empty for the local one."""
+
+    name: str
+    datacenter: str = ""
+    peer: str = ""
+    is_query: bool = False
+
+
+class _TopologyReader:
+    """One read with pauses. The store may change during them, so the result is not that of a single index."""
+
+    def __init__(self, server: ServerContext, authorizer: Authorizer, name: str) -> None:
+        self._server, self._authorizer, self._name = server, authorizer, name
+        self._catalog, self._entries = server.store.catalog, server.store.config_entries
+        self._intentions = server.store.feature(MeshState).intentions
+        self._allows_by_default = server.options.access.connects_by_default(authorizer)
+        self._pauses = Pauses()
+
+    async def read(self) -> schema.Topology:
+        proxies = await self._list_instances(self._catalog.services.by_connect_name[fold(self._name)])
+        is_transparent = any(map(self._is_transparent, {service.proxy.mode for service in proxies.values()}))
+        callers = await self._list_callers()
+        upstreams = await self._list_upstreams(proxies.values(), is_transparent=is_transparent)
+        return schema.Topology(
+            is_enabled=self._server.agent_options.connect.enabled,
+            is_filtered=not all(self._authorizer.allows_all(each, Access.READ) for each in (SERVICE, NODE, INTENTION)),
+            is_transparent=is_transparent,
+            kind=next((kind for kind in (INGRESS, TERMINATING) if self._find_entry(kind, self._name)), ""),
+            proxies=len(proxies),
+            gateway=self._find_gateway(self._name),
+            callers=_select_first(callers),
+            upstreams=_select_first(upstreams),
+            total_callers=len(callers),
+            total_upstreams=len(upstreams),
+        )
+
+    # --- Callers ------------------------------------------------------------------------------------------------------
+
+    async def _list_callers(self) -> list[Neighbour]:
+        found: dict[_Target, Neighbour] = {}
+        for upstream in await self._list_names_leading_here():
+            for key in tuple(self._catalog.services.by_upstream[fold(upstream)]):
+                await self._pause()
+                proxy = self._find_instance(key)
+                if proxy is None or _Target(name := proxy.proxy.destination_service_name) in found:
+                    continue
+                if any(fold(each.destination_name) == fold(upstream) and self._leads_here(each) for each in _upstreams(proxy)):
+                    found[_Target(name)] = self._use(_Target(name), upstream, self._name)
+            for gateway in {*self._entries.gateways_of(INGRESS, fold(upstream)), *self._entries.gateways_of(INGRESS, WILDCARD)}:
+                entry = self._find_entry(INGRESS, gateway)
+                if entry and self._exposes(entry, upstream) and self._leads_here(Upstream(destination_name=upstream)):
+                    caller = replace(self._use(_Target(entry["Name"]), upstream, self._name), kind=INGRESS)
+                    found.setdefault(_Target(caller.name), caller)
+        rules = self._intentions.find_rules((_NAMESPACE, self._name))
+        for intention in rules.intentions:
+            await self._pause()
+            target = _Target(intention.source_name, peer=intention.source_peer or intention.source_sameness_group)
+            if target not in found and self._sees(intention, intention.source_name, self._name):
+                decision = None if intention.has_local_source else _to_decision(intention)
+                found[target] = Neighbour(name=target.name, peer=target.peer, decision=decision)
+        found.setdefault(_Target(WILDCARD), Neighbour(name=WILDCARD))
+        callers = []
+        for caller in found.values():
+            await self._pause()
+            if caller.name == WILDCARD or self._may_read(SERVICE, caller.name):
+                decision = caller.decision or self._decide(rules, caller.name, self._name)
+                callers.append(_add_status(replace(caller, decision=decision)))
+        return callers
+
+    async def _list_names_leading_here(self) -> list[str]:
+        """Return the name of the service, and those whose routers, splitters and resolvers may send requests to it."""
+        referrers: dict[str, list[str]] = {}
+        async for batch in in_batches(list(self._entries.table.rows.values())):
+            for entry in batch:
+                for name in related_services(entry) if entry["Kind"] in CHAIN_KINDS else ():
+                    referrers.setdefault(fold(name), []).append(entry["Name"])
+        names = [self._name]
+        for name in names:
+            names.extend(referrers.pop(fold(name), ()))
+        return [name for name in dict.fromkeys(names) if self._may_read(SERVICE, name)]
+
+    def _leads_here(self, upstream: Upstream) -> bool:
+        return any(each._replace(name=fold(each.name)) == _Target(fold(self._name)) for each in self._resolve(upstream))
+
+    def _exposes(self, gateway: dict[str, Any], name: str) -> bool:
+        """Return whether an ingress gateway has a listener for a service. A wildcard covers only its own protocol."""
+        listed = (each for each in list_gateway_services(gateway, [name]) if fold(each.service.name) == fold(name))
+        return any(not each.from_wildcard or each.protocol == self._compile(name, "").protocol for each in listed)
+
+    # --- Upstreams ----------------------------------------------------------------------------------------------------
+
+    async def _list_upstreams(self, proxies: Iterable[NodeService], *, is_transparent: bool) -> list[Neighbour]:
+        declared = {_identify(upstream): upstream for upstream in self._list_gateway_upstreams()}
+        for proxy in proxies:
+            await self._pause()
+            declared.update((_identify(upstream), upstream) for upstream in _upstreams(proxy))
+        found: dict[_Target, Neighbour] = {}
+        for upstream in declared.values():
+            await self._pause()
+            name = upstream.destination_name
+            for target in self._resolve(upstream) if name == WILDCARD or self._may_read(SERVICE, name) else ():
+                if target not in found or target.name == name:
+                    found[target] = self._use(target, name, target.name)
+        for intention in self._intentions.list_from(self._name):
+            await self._pause()
+            if self._sees(intention, self._name, name := intention.destination_name):
+                # A transparent proxy needs no upstream for a service that it may call.
+                is_used = is_transparent and intention.action != "deny" and name != WILDCARD
+                found.setdefault(_Target(name), Neighbour(name=name, is_used=is_used))
+        if is_transparent:
+            found.setdefault(_Target(WILDCARD), Neighbour(name=WILDCARD))
+        visible = [each for each in found.values() if each.name == WILDCARD or self._may_read(SERVICE, each.name)]
+        return [_add_status(await self._describe_upstream(each)) for each in visible]
+
+    def _list_gateway_upstreams(self) -> Iterator[Upstream]:
+        for kind in (INGRESS, TERMINATING):
+            if entry := self._find_entry(kind, self._name):
+                listed = (service for part in entry.get("Listeners") or [entry] for service in part.get("Services") or ())
+                yield from (Upstream(destination_name=service["Name"]) for service in listed)
+
+    async def _describe_upstream(self, upstream: Neighbour) -> Neighbour:
+        await self._pause()
+        name = upstream.name
+        if upstream.kind == _PREPARED_QUERY or upstream.peer:
+            return upstream
+        # A terminating gateway applies the intentions of its callers, and none of its own.
+        if not self._find_entry(TERMINATING, self._name):
+            upstream = replace(upstream, decision=self._decide(self._intentions.find_rules((_NAMESPACE, name)), self._name, name))
+        if upstream.datacenter or name == WILDCARD:
+            return upstream
+        gateway = self._find_gateway(name)
+        return replace(upstream, gateway=gateway, health=await self._read_health(name, gateway))
+
+    async def _read_health(self, name: str, gateway: str) -> EndpointHealth | None:
+        """Return the health of the instances that accept connections for a service. None: the token may read none of them."""
+        services = self._catalog.services
+        keys = services.by_connect_name[fold(name)] or (services.by_name[fold(name)] if gateway else ())
+        instances = await self._list_instances(keys)
+        if not instances and (keys or gateway):
+            return None
+        counts: Counter[str] = Counter()
+        worst = None
+        for key in instances:
+            await self._pause()
+            check = min(self._list_checks(key), key=_rank_check, default=None)
+            counts[_find_state(check)] += 1
+            worst = min(worst, check, key=_rank_check)
+        problem = replace(worst, output=worst.output[:_MAX_OUTPUT]) if worst else None
+        return EndpointHealth(passing=counts[PASSING], warning=counts[WARNING], critical=counts[CRITICAL], problem=problem)
+
+    def _list_checks(self, instance: Key) -> Iterator[HealthCheck]:
+        """Yield the checks of an instance that are not passing, those of its node first."""
+        checks = self._catalog.checks
+        for owner in ((instance[0], ""), instance):
+            yield from (checks.rows[key] for key in checks.by_instance[owner] if checks.rows[key].status != PASSING)
+
+    # --- Both sides ---------------------------------------------------------------------------------------------------
+
+    def _resolve(self, upstream: Upstream) -> list[_Target]:
+        """Return the services to which the discovery chain of an upstream sends requests. Intentions apply to these."""
+        target = _identify(upstream)
+        if target.is_query or target.peer:
+            return [target]
+        targets = [target]
+        if any((kind, fold(target.name)) in self._entries.table.rows for kind in CHAIN_KINDS):
+            chain = self._compile(target.name, target.datacenter)
+            targets = [_Target(each.service, each.datacenter, each.peer) for each in chain.targets.values()]
+        local = self._server.options.datacenter
+        return [each._replace(datacenter="") if each.datacenter == local else each for each in targets]
+
+    def _compile(self, name: str, datacenter: str) -> Chain:
+        return self._entries.chain(name, datacenter or self._server.options.datacenter, ChainOverrides(), NO_TRUST_DOMAIN).value
+
+    @staticmethod
+    def _use(target: _Target, upstream: str, destination: str) -> Neighbour:
+        """Return the neighbour for a connection to `destination` that a proxy or gateway has under the name `upstream`."""
+        return Neighbour(
+            name=target.name,
+            kind=_PREPARED_QUERY if target.is_query else "",
+            datacenter=target.datacenter,
+            peer=target.peer,
+            is_used=True,
+            via=upstream if fold(upstream) != fold(destination) else "",
+        )
+
+    def _decide(self, rules: DestinationRules, source: str, destination: str) -> Decision | None:
+        """Return the decision about a connection, or None if the token may not read its intentions."""
+        intention = rules.find_deciding((_NAMESPACE, source))
+        if not self._sees(intention, source, destination):
+            return None
+        return _to_decision(intention) if intention else Decision(action="allow" if self._allows_by_default else "deny")
+
+    def _sees(self, intention: Intention | None, source: str, destination: str) -> bool:
+        """Return whether `Intention.Match` would show the token an intention of this connection."""
+        if intention is not None and intention.destination_name != WILDCARD:
+            destination = intention.destination_name
+        names = (source, destination) if intention is None or intention.has_local_source else (destination,)
+        return any(name != WILDCARD and self._may_read(INTENTION, name) for name in names)
+
+    def _is_transparent(self, mode: str) -> bool:
+        entries = (self._find_entry("service-defaults", self._name), self._find_entry("proxy-defaults", "global"))
+        return next(filter(None, (mode, *(entry.get("Mode") for entry in entries if entry))), "") == "transparent"
+
+    def _find_gateway(self, name: str) -> str:
+        """Return the terminating gateway of a service without proxies, or an empty text."""
+        if self._catalog.services.by_connect_name[fold(name)] or self._find_entry(TERMINATING, name):
+            return ""
+        linked = (gateway for each in (fold(name), WILDCARD) for gateway in self._entries.gateways_of(TERMINATING, each))
+        names = (self._entries.table.rows[TERMINATING, gateway]["Name"] for gateway in linked)
+        return next((gateway for gateway in names if self._may_read(SERVICE, gateway)), "")
+
+    def _find_entry(self, kind: str, name: str) -> dict[str, Any] | None:
+        entry = self._entries.table.rows.get((kind, fold(name)))
+        return dict(entry) if entry and (kind == "proxy-defaults" or self._may_read(SERVICE, entry["Name"])) else None
+
+    async def _list_instances(self, keys: Iterable[Key]) -> dict[Key, NodeService]:
+        instances = {}
+        for key in tuple(keys):
+            await self._pause()
+            if service := self._find_instance(key):
+                instances[key] = service
+        return instances
+
+    def _find_instance(self, key: Key) -> NodeService | None:
+        """Return an instance if it still exists and the token may read it."""
+        service, node = self._catalog.services.rows.get(key), self._catalog.nodes.rows.get(key[0])
+        is_readable = service and node and self._may_read(SERVICE, service.service) and self._may_read(NODE, node.node)
+        return service if is_readable else None
+
+    def _may_read(self, resource: str, name: str) -> bool:
+        return self._authorizer.allows(resource, Access.READ, name)
+
+    async def _pause(self) -> None:
+        await self._pauses.pause_if_due()
+        await self._server.replica.finish_entry()
+
+
+def _upstreams(proxy: NodeService) -> list[Upstream]:
+    return proxy.proxy.upstreams or []
+
+
+def _identify(upstream: Upstream) -> _Target:
+    is_query = upstream.destination_type == _PREPARED_QUERY
+    return _Target(upstream.destination_name, upstream.datacenter, upstream.destination_peer, is_query)
+
+
+def _to_decision(intention: Intention) -> Decision:
+    rules = len(intention.permissions or ())
+    return Decision(action=intention.action, source=intention.source_name, destination=intention.destination_name, rules=rules)
+
+
+def _find_state(check: HealthCheck | None) -> str:
+    return PASSING if check is None else CRITICAL if check.status == CRITICAL else WARNING
+
+
+def _rank_check(check: HealthCheck | None) -> int:
+    return _URGENCY[_find_state(check)]
+
+
+def _add_status(neighbour: Neighbour) -> Neighbour:
+    """Set the status. A denial or a failed instance is a problem only if a proxy or gateway uses the connection."""
+    decision, health = neighbour.decision, neighbour.health
+    if not neighbour.is_used or neighbour.name == WILDCARD:
+        return neighbour
+    if (decision and decision.action == "deny") or (health and (health.critical or not health.passing + health.warning)):
+        return replace(neighbour, status=CRITICAL)
+    return replace(neighbour, status=WARNING) if health and health.warning else neighbour
+
+
+def _select_first(neighbours: list[Neighbour]) -> list[Neighbour]:
+    """Return at most `MAX_NEIGHBOURS`: problems first, then the connections in use, and always the wildcard at the end."""
+    others = [each for each in neighbours if each.name == WILDCARD and not each.peer]
+    named = [each for each in neighbours if each.name != WILDCARD or each.peer]
+    named.sort(key=lambda each: (_URGENCY[each.status], not each.is_used, each.name, each.datacenter, each.peer))
+    return named[: MAX_NEIGHBOURS - len(others)] + others
