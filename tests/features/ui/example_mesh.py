@@ -50,7 +50,7 @@ _ROUTING = [
         ],
     },
 ]
-_GATEWAYS = [
+_GATEWAYS: list[dict[str, Any]] = [
     {
         "Kind": "ingress-gateway",
         "Name": "edge",
@@ -117,7 +117,7 @@ def fill_mesh(agent: Agent) -> None:
                 own["Service"]["Meta"] = {"version": "4.19.0"}
             registrations += [own, sidecar(own, *upstreams, status="critical" if (name, number) == ("cart", 2) else "passing")]
     for entry in _GATEWAYS:
-        gateway = instance(str(entry["Name"]))
+        gateway = instance(entry["Name"])
         gateway["Service"]["Kind"] = entry["Kind"]
         registrations.append(gateway)
     register(agent, *registrations)

@@ -85,7 +85,7 @@ def test_filter_matches_tags_metadata_and_status(tab: Tab, shop: Agent) -> None:
 def test_addresses_of_consul_open_their_pages(tab: Tab, shop: Agent) -> None:
     for path, text in {
         "#/dc1/services/cart": "cart: all 10 instances are passing.",
-        "_default/~default/dc1/services/cart/topology": "cart-10",
+        "_default/~default/dc1/services/cart/topology": "There is no proxy of cart to show.",
         "dc1/services/cart/web-02/cart-2": "cart-2 on web-02 is passing.",
         "dc1/services/payments/intentions": "checkout may connect",
         "dc1/services/payments/tags": "publicTag",

@@ -78,7 +78,7 @@ async def list_instances(context: RequestContext) -> Reply:
 @documented(
     "Lists the instances of a service that support the service mesh, with their checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing"),
+    params=(*INSTANCES, "passing", "status-times"),
     reply=list[CheckServiceNode],
 )
 async def list_connect_instances(context: RequestContext) -> Reply:

@@ -1,10 +1,10 @@
 /** @file Actions on instances of services. */
 import { Actions, rule } from "../components/actions.js";
 import { notify } from "../components/dialog.js";
-import { path, read, send } from "../core/api.js";
+import { path, send } from "../core/api.js";
 import { count, listNames, number, unique } from "../core/format.js";
 import { html } from "../core/html.js";
-import { instancesTarget, isHealthy, toInstances } from "../core/instances.js";
+import { isHealthy, readInstancesOf } from "../core/instances.js";
 import { setParams } from "../core/router.js";
 import { cli, confirmAction, shell } from "./confirm.js";
 
@@ -20,7 +20,7 @@ const listInstances = (instances) => instances.map(({ id, node }) => `${id} on $
 
 export async function readInstances(names) {
   const lists = [];
-  for (const name of names) lists.push(toInstances(await read(instancesTarget(name))));
+  for (const name of names) lists.push(await readInstancesOf(name));
   return lists.flat();
 }
 
@@ -38,26 +38,33 @@ export async function describeRemoval(instances, all) {
   };
 }
 
+/** Let a deregistration succeed if its service is gone. An agent removes a sidecar itself, after its instance. */
+const acceptUnknown = (step) => ({
+  ...step,
+  run: () => step.run().catch((error) => error.message.includes("Unknown service") || Promise.reject(error)),
+});
+
 export async function deregister(instances, all) {
   const toStep = ({ id, node }) => ({
     command: cli("services deregister", shell`-id ${id} -node ${node}`),
     run: () => send("PUT", "catalog/deregister-everywhere", { Node: node, ServiceID: id }),
   });
+  const sidecars = instances.flatMap((instance) => instance.sidecars);
   confirmAction({
     ...(await describeRemoval(instances, all)),
     title: `Deregister ${nameInstances(instances)}?`,
-    text: "These instances leave the catalog and DNS now, and their agents remove them too.",
+    text: `These instances${sidecars.length ? " and their sidecars" : ""} leave the catalog and DNS now, and their agents remove them too.`,
     verb: `Deregister ${count(instances.length, "instance")}`,
     isDestructive: true,
-    steps: () => instances.map(toStep),
+    steps: () => [...instances.map(toStep), ...sidecars.map(toStep).map(acceptUnknown)],
   });
 }
 
 export async function deregisterCritical(names) {
   const all = await readInstances(names);
-  const critical = all.filter((instance) => instance.state === "critical");
+  const critical = all.filter((instance) => instance.ownState === "critical");
   if (critical.length) await deregister(critical, all);
-  else notify("No instance is critical. Open a service to deregister other instances.");
+  else notify("No instance is critical by its own checks. Open a service to deregister other instances.");
 }
 
 /** Return the step that starts or ends the maintenance of an instance, or of the node if there is no `id`. */
@@ -123,7 +130,10 @@ export function runChecks(candidates) {
 }
 
 export function InstanceActions({ instances }) {
-  const ownChecks = instances.flatMap((instance) => instance.checks).filter((check) => check.ServiceID);
+  const ownChecks = instances
+    .flatMap((instance) => [instance, ...instance.sidecars])
+    .flatMap(({ checks }) => checks)
+    .filter((check) => check.ServiceID);
   const inMaintenance = instances.every(({ id, checks }) =>
     checks.some((check) => check.CheckID === `_service_maintenance:${id}`),
   );

@@ -21,7 +21,7 @@ const renderCheck = (check) => html`
     ${checkOutput(check) && html`<${Code} text=${checkOutput(check)} />`}
   </article>`;
 
-export function Checks({ checks }) {
+export function CheckList({ checks }) {
   const [limit, setLimit] = useState(PAGE_SIZE);
   const sorted = useMemo(
     () => checks.map((check) => ({ ...check, key: check.CheckID, state: checkState(check) })).sort(compareStates),
@@ -30,8 +30,9 @@ export function Checks({ checks }) {
   const shown = useSteadyOrder(sorted).filter((check) => !check.isRemoved);
   if (!checks.length) return html`<${Empty} text="There are no checks." />`;
   return html`
-    <div class="scroll" tabindex="0">
       ${shown.slice(0, limit).map(renderCheck)}
       ${shown.length > limit && html`<button class="link" onClick=${() => setLimit(limit + PAGE_SIZE)}>Show more</button>`}
-    </div>`;
+  `;
 }
+
+export const Checks = ({ checks }) => html`<div class="scroll" tabindex="0"><${CheckList} checks=${checks} /></div>`;

@@ -22,9 +22,10 @@ function listGroup(instances, state) {
   ];
 }
 
-function describePassingChecks({ checks, problem }) {
+function describePassingChecks({ checks, problem, sidecars }) {
   const passing = checks.filter((check) => check.Status === "passing").length;
-  if (!problem) return passing ? count(passing, "check passes", "checks pass") : "No checks";
+  const withSidecar = sidecars.length ? ", with sidecar" : "";
+  if (!problem) return (passing ? count(passing, "check passes", "checks pass") : "No checks") + withSidecar;
   return passing ? count(passing, "other check passes", "other checks pass") : "";
 }
 
@@ -32,9 +33,10 @@ function renderRow(row, isOnNode) {
   if (row.caption === "group") return html`<h2>${capitalize(row.key)}</h2><span class="quiet">${row.text}</span>`;
   if (row.caption) return html`<pre class="clamp">${row.text.slice(0, 1000)}</pre><${CopyButton} text=${row.text} />`;
   const { id, name, node, state, problem } = row;
+  const tab = problem?.OfSidecar ? "proxy" : "health-checks";
   return html`
     <${Shape} state=${state} />
-    <a class="name cut" href=${link("services", name, "instances", node, id, "health-checks")} title=${id}>${id}</a>
+    <a class="name cut" href=${link("services", name, "instances", node, id, tab)} title=${id}>${id}</a>
     <a class="owner cut quiet" href=${isOnNode ? link("services", name) : link("nodes", node)}>${isOnNode ? name : node}</a>
     <span class="address cut">${row.address}</span>
     <span class="checks cut quiet">${problem && html`<b class=${state}>${problem.Name}</b>`}${describePassingChecks(row)}</span>

@@ -5,8 +5,8 @@ import { Lazy } from "./page.js";
 const listParts = (slot) =>
   Object.entries(agent.features).flatMap(([feature, { parts }]) => (parts?.[slot] ?? []).map((part) => ({ ...part, feature })));
 
-/** Return the parts of a slot as entries for `Tabs`. */
-export const partTabs = (slot) => listParts(slot).map(({ id, label }) => ({ id, label }));
+/** Return the parts of a slot as entries for `Tabs`. A tab with `filterLabel` wants the input for the parameter `filter`. */
+export const partTabs = (slot) => listParts(slot).map(({ id, label, filterLabel }) => ({ id, label, filterLabel }));
 
 /** The parts of a slot, or only the one with `id`. They receive all other properties. */
 export function Parts({ slot, id, ...props }) {

@@ -44,7 +44,8 @@ export const checkOutput = (check) => check.Output || check.Notes || "";
 export function shortReason(check) {
   if (check.CheckID === AGENT_CHECK) return `Node ${check.Node} does not answer`;
   const [line] = checkOutput(check).trim().slice(0, MAX_REASON_LENGTH).split(/\r?\n/);
-  return SHORT_FORMS.reduce((text, [pattern, short]) => text.replace(pattern, short), line) || `Check “${check.Name}”`;
+  const reason = SHORT_FORMS.reduce((text, [pattern, short]) => text.replace(pattern, short), line) || `Check “${check.Name}”`;
+  return check.OfSidecar ? `Sidecar: ${reason}` : reason;
 }
 
 /** Return the row of a list for the summary of a service or node. */

@@ -1,6 +1,7 @@
 /** @file Instances of services, in the form that pages and actions use. */
-import { path, useWatch } from "./api.js";
+import { path, read, useWatch } from "./api.js";
 import { hostAndPort } from "./format.js";
+import { STATES } from "./health.js";
 import { useMemo } from "./html.js";
 import { fitsInPath } from "./router.js";
 
@@ -18,6 +19,7 @@ export function evaluateChecks(checks) {
 
 export function toInstance({ Node: node, Service: service, Checks }) {
   const checks = Checks ?? [];
+  const health = evaluateChecks(checks);
   return {
     key: path`${node.Node}/${service.ID}`,
     id: service.ID,
@@ -29,36 +31,81 @@ export function toInstance({ Node: node, Service: service, Checks }) {
     meta: Object.entries(service.Meta ?? {}).map((entry) => entry.join("=")),
     service,
     checks,
-    ...evaluateChecks(checks),
+    ...health,
+    /** State without the sidecars, by which DNS and the health endpoints select the instance. */
+    ownState: health.state,
+    sidecars: [],
   };
+}
+
+export const isProxy = (instance) => instance.service.Kind === "connect-proxy";
+
+/** Add a sidecar to an instance. It decides only if it is in a worse state, and never during the instance's maintenance. */
+function addSidecar(instance, sidecar) {
+  instance.sidecars.push(sidecar);
+  const { state, problem } = evaluateChecks(sidecar.checks.filter((check) => check.ServiceID));
+  if (instance.state === "maintenance" || STATES.indexOf(state) >= STATES.indexOf(instance.state)) return;
+  Object.assign(instance, { state, problem: { ...problem, OfSidecar: true } });
+}
+
+/** Move each sidecar into the instance that it serves. The rules are those of the summaries (`reads/health_rows.py`). */
+function foldSidecars(instances) {
+  const identify = (...names) => JSON.stringify(names).toLowerCase();
+  const ordinary = instances.filter((instance) => !instance.service.Kind);
+  const destinations = new Map(ordinary.map((instance) => [identify(instance.node, instance.name, instance.id), instance]));
+  const remaining = [];
+  for (const instance of instances) {
+    const { DestinationServiceName: name, DestinationServiceID: id } = instance.service.Proxy ?? {};
+    const destination = isProxy(instance) && destinations.get(identify(instance.node, name, id || name));
+    if (destination) addSidecar(destination, instance);
+    else remaining.push(instance);
+  }
+  return remaining;
 }
 
 export const equalsFilter = (field, text) => `${field} == "${text.replace(/["\\]/g, "\\$&")}"`;
 
 /** Return the endpoint with the instances of a service. */
-export function instancesTarget(name) {
+function instancesTarget(name) {
   if (fitsInPath(name)) return path`health/service/${name}?status-times`;
   return path`health/services?filter=${equalsFilter("Service.Service", name)}`;
 }
 
+/** Return the endpoint with the proxies of a service. It may also list native instances and gateways. */
+function proxiesTarget(name) {
+  if (fitsInPath(name)) return path`health/connect/${name}?status-times`;
+  return path`health/services?filter=${equalsFilter("Service.Proxy.DestinationServiceName", name)}`;
+}
+
 const collator = new Intl.Collator("en", { numeric: true });
 
-/** Convert the response of `instancesTarget`, which is a list or a map of lists. */
-export function toInstances(data) {
-  const instances = Object.values(data).flat().map(toInstance);
+/** Convert responses, which are lists or maps of lists. Of `proxies`, only the sidecars of the instances remain. */
+export function toInstances(data, proxies = []) {
+  const convert = (response) => Object.values(response).flat().map(toInstance);
+  const own = convert(data);
+  const keys = new Set(own.map((instance) => instance.key));
+  const others = convert(proxies).filter((proxy) => !keys.has(proxy.key) && isProxy(proxy));
+  const instances = foldSidecars([...own, ...others]).filter((instance) => keys.has(instance.key));
   return instances.sort((a, b) => collator.compare(a.id, b.id) || collator.compare(a.node, b.node));
 }
 
 export function useInstances(name) {
   const query = useWatch(instancesTarget(name));
-  return { ...query, data: useMemo(() => query.data && toInstances(query.data), [query.data]) };
+  const proxies = useWatch(proxiesTarget(name), { isSecondary: true });
+  // The instances are also of use if their proxies cannot be read.
+  const isReady = query.data && (proxies.data || proxies.error);
+  const data = useMemo(() => isReady && toInstances(query.data, proxies.data), [query.data, proxies.data, !isReady]);
+  return { ...(proxies.error && !query.error ? proxies : query), data };
 }
 
-export const isHealthy = (instance) => instance.state === "passing" || instance.state === "warning";
+export const readInstancesOf = async (name) =>
+  toInstances(...(await Promise.all([read(instancesTarget(name)), read(proxiesTarget(name))])));
+
+export const isHealthy = (instance) => instance.ownState === "passing" || instance.ownState === "warning";
 
 /** Return the instances that DNS returns by default. Below the panic threshold, these include the critical ones. */
 export function selectServed(instances) {
-  const candidates = instances.filter((instance) => instance.state !== "maintenance");
+  const candidates = instances.filter((instance) => instance.ownState !== "maintenance");
   const healthy = candidates.filter(isHealthy);
   const thresholds = candidates.map((instance) => Number(instance.service.Meta?.panic_threshold));
   return thresholds.some((share) => share <= 1 && healthy.length / candidates.length < share) ? candidates : healthy;

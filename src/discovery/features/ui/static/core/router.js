@@ -27,6 +27,9 @@ export const confirmDiscard = () => !unsavedPage.value || confirm("Discard your 
 /** Return the address of a page in the current datacenter. */
 export const link = (...segments) => toPath([route.value.datacenter, ...segments]);
 
+/** Return the address of a page in any datacenter. */
+export const linkIn = (datacenter, ...segments) => toPath([datacenter, ...segments]);
+
 /** Return whether browser and agent accept the name in a path, and leave it unchanged. */
 export const fitsInPath = (name) => !/^\/|\/\/|(^|\/)\.\.?(\/|$)|(?! )[\p{C}\p{Z}]/u.test(name);
 

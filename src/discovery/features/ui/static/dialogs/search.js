@@ -12,9 +12,10 @@ const MAX_ACTIONS = 3;
 const toResult = (kind, name, address) => ({ kind, name, run: () => navigate(address()) });
 
 async function readCatalog(signal) {
-  const [services, nodes] = await Promise.all([read("catalog/services", signal), read("catalog/nodes", signal)]);
+  // Unlike the list of the catalog, the summaries have no sidecars.
+  const [services, nodes] = await Promise.all([read("internal/ui/service-health", signal), read("catalog/nodes", signal)]);
   return [
-    ...Object.keys(services).map((name) => toResult("Service", name, () => link("services", name))),
+    ...services.Services.map(({ Name }) => toResult("Service", Name, () => link("services", Name))),
     ...nodes.map(({ Node }) => toResult("Node", Node, () => link("nodes", Node))),
   ];
 }

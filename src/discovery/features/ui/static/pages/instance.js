@@ -3,10 +3,11 @@ import { InstanceActions } from "../actions/instances.js";
 import { Checks } from "../components/checks.js";
 import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
 import { Parts, partTabs } from "../components/parts.js";
+import { Sidecars } from "../components/sidecar.js";
 import { hostAndPort } from "../core/format.js";
-import { statePredicate } from "../core/health.js";
+import { shortReason, statePredicate } from "../core/health.js";
 import { html } from "../core/html.js";
-import { selectServed, useInstances } from "../core/instances.js";
+import { isProxy, selectServed, useInstances } from "../core/instances.js";
 import { link } from "../core/router.js";
 
 function listFacts({ node, address, service, tags }) {
@@ -19,6 +20,13 @@ function listFacts({ node, address, service, tags }) {
     ["Tags", tags.join(", ")],
     ...Object.entries(service.Meta ?? {}),
   ];
+}
+
+/** Return the tab for the sidecars of an instance, or for its own settings as a proxy. */
+function listProxyTabs(instance) {
+  const { sidecars, state, problem } = instance;
+  if (sidecars.length) return [{ id: "proxy", label: "Sidecar", total: sidecars.length, state: problem?.OfSidecar && state }];
+  return isProxy(instance) ? [{ id: "proxy", label: "Proxy" }] : [];
 }
 
 export default function Instance({ segments: [name, ...rest], params }) {
@@ -35,17 +43,20 @@ export default function Instance({ segments: [name, ...rest], params }) {
   function renderPage(instances) {
     const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
     if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />`;
-    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }, ...partTabs("instance-tab")];
-    const current = tabs.some((candidate) => candidate.id === tab) ? tab : "checks";
+    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }, ...listProxyTabs(instance), ...partTabs("instance-tab")];
+    const wanted = tab === "upstreams" ? "proxy" : tab;
+    const current = tabs.some((candidate) => candidate.id === wanted) ? wanted : "checks";
     return html`
       <${Headline} ...${heading} text=" on ${node} ${statePredicate(instance.state, 1)}."
         actions=${html`<${InstanceActions} instances=${[instance]} />`}>
+        ${instance.problem?.OfSidecar && `The reason is “${shortReason(instance.problem)}”. `}
         Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
       <//>
       <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
         <${Parts} slot="instance-top" name=${name} instance=${instance} params=${params} />
         <${Tabs} tabs=${tabs} current=${current} href=${(view) => link("services", name, "instances", node, id, view)} />
         ${current === "checks" && html`<${Checks} checks=${instance.checks} />`}
+        ${current === "proxy" && html`<${Sidecars} instance=${instance} />`}
         <${Parts} slot="instance-tab" id=${current} name=${name} instance=${instance} params=${params} />
       <//>`;
   }

@@ -32,6 +32,14 @@ function describeClients(instances, affected) {
   return areOthers ? `Clients are sent to the other ${number(served.length)}.` : `${share}.`;
 }
 
+/** Return what callers in the mesh get, if failed sidecars make that less. */
+function describeMeshClients(instances) {
+  const served = selectServed(instances);
+  const reachable = served.filter(({ sidecars }) => sidecars.some(isHealthy));
+  const hasFailedSidecar = served.some((instance) => isHealthy(instance) && !instance.sidecars.every(isHealthy));
+  return hasFailedSidecar && ` Callers in the mesh reach ${number(reachable.length)}.`;
+}
+
 function DashboardLink({ name }) {
   const href = agent.serviceDashboard
     .replace(/{{\s*Service\.Name\s*}}/g, encodeURIComponent(name))
@@ -48,7 +56,7 @@ function ServiceHeadline({ name, instances }) {
     <${Headline} title=${name} bold=${name} text=${describeState(instances, affected)}
       parents=${[["Services", link("services")]]}>
       ${reasons.length === 1 && `The reason is “${reasons[0]}”. `}
-      ${describeClients(instances, affected)} <${DashboardLink} name=${name} />
+      ${describeClients(instances, affected)}${describeMeshClients(instances)} <${DashboardLink} name=${name} />
     <//>`;
 }
 
@@ -120,18 +128,18 @@ function ServiceView({ name, tab, instances, params }) {
   const matches = useMemo(() => filterRows(instances, filter), [instances, filter]);
   const selection = useSelection(matches);
   const tabs = [
-    { id: "instances", label: "Instances", total: instances.length },
+    { id: "instances", label: "Instances", total: instances.length, filterLabel: "Filter by node, tag or metadata" },
     { id: "tags", label: "Tags and metadata" },
     ...partTabs("service-tab"),
     { id: "history", label: "History" },
   ];
-  const current = tabs.some(({ id }) => id === tab) ? tab : "instances";
+  const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
   return html`
     <${ServiceHeadline} name=${name} instances=${instances} />
     <${Columns} sideTitle="What clients get" side=${html`<${ClientFacts} name=${name} instances=${instances} />`}>
       <${Parts} slot="service-top" name=${name} instances=${instances} params=${params} />
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("services", name, id)}>
-        ${current === "instances" && html`<${FilterInput} label="Filter by node, tag or metadata" />`}
+        ${filterLabel && html`<${FilterInput} label=${filterLabel} />`}
       <//>
       ${current === "instances" && html`<${InstanceList} instances=${matches} selection=${selection} view=${filter} />`}
       ${current === "tags" && html`<${LabelList} name=${name} instances=${instances} />`}

@@ -1,0 +1,131 @@
+"""Callers and upstreams of a service, read through a client agent of a cluster with ACLs."""
+
+from collections.abc import Iterator
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from tests.cluster.agents import Agent, run_agent, until
+
+_ROOT = "root-secret"
+_ACL = f'-hcl=acl {{ enabled = true  default_policy = "deny"  tokens {{ initial_management = "{_ROOT}"  agent = "{_ROOT}" }} }}'
+_UPSTREAMS: dict[str, list[dict[str, str]]] = {
+    "web": [
+        {"DestinationName": "virtual"},
+        {"DestinationName": "missing"},
+        {"DestinationName": "db", "Datacenter": "dc2"},
+        {"DestinationName": "nearest", "DestinationType": "prepared_query"},
+    ],
+    "secret": [{"DestinationName": "api"}],
+    "api": [{"DestinationName": "db"}],
+    "db": [],
+    "batch": [],
+}
+_ENTRIES: list[dict[str, Any]] = [
+    {"Kind": "service-defaults", "Name": "api", "Protocol": "http"},
+    {"Kind": "service-defaults", "Name": "virtual", "Protocol": "http"},
+    {"Kind": "service-resolver", "Name": "virtual", "Redirect": {"Service": "api"}},
+    {"Kind": "service-defaults", "Name": "batch", "Mode": "transparent"},
+    {"Kind": "ingress-gateway", "Name": "edge", "Listeners": [{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}]},
+    {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "bank"}]},
+    {"Kind": "service-intentions", "Name": "*", "Sources": [{"Name": "web", "Action": "allow"}]},
+    {
+        "Kind": "service-intentions",
+        "Name": "db",
+        "Sources": [{"Name": "batch", "Action": "allow"}, {"Name": "*", "Action": "deny"}],
+    },
+]
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    folder = tmp_path_factory.mktemp("topology")
+    with run_agent(folder, "s1", "-dev", "-log-level=info", _ACL) as server:
+        until(lambda: server.http("GET", f"/v1/acl/token/self?token={_ROOT}"), "the first token")
+        for name, upstreams in _UPSTREAMS.items():
+            listeners = [each | {"LocalBindPort": 9000 + place} for place, each in enumerate(upstreams)]
+            proxy = {"DestinationServiceName": name, "Upstreams": listeners}
+            service = {"Kind": "connect-proxy", "Service": f"{name}-proxy", "Port": 21000, "Proxy": proxy}
+            server.http("PUT", f"/v1/catalog/register?token={_ROOT}", {"Node": "n1", "Address": "10.0.0.1", "Service": service})
+        for entry in _ENTRIES:
+            server.http("PUT", f"/v1/config?token={_ROOT}", entry)
+        with run_agent(folder, "c1", f"-retry-join={server.address}", _ACL) as agent:
+            until(lambda: read(agent, "web"), "the client to reach the server")
+            yield agent
+
+
+def read(agent: Agent, name: str, token: str = _ROOT) -> Any:
+    return agent.http("GET", f"/v1/internal/ui/topology?service={name}&token={token}")
+
+
+def summarize(neighbours: list[dict[str, Any]]) -> list[tuple[str, str, str | None]]:
+    return [(each["Name"], each["Status"], each.get("Decision", {}).get("Action")) for each in neighbours]
+
+
+def test_upstreams_are_the_targets_of_their_chains(client: Agent) -> None:
+    remote, missing, api, query, _ = upstreams = read(client, "web")["Upstreams"]
+    assert summarize(upstreams) == [
+        ("db", "critical", "deny"),
+        ("missing", "critical", "allow"),
+        ("api", "passing", "allow"),
+        ("nearest", "passing", None),
+        ("*", "passing", "allow"),
+    ]
+    assert (remote["Datacenter"], remote["Decision"]["Source"], "Health" in remote) == ("dc2", "*", False)
+    assert (missing["Health"]["Passing"], api["Via"], api["Health"]["Passing"], query["Kind"]) == (
+        0,
+        "virtual",
+        1,
+        "prepared_query",
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("api", [("edge", "critical"), ("secret", "critical"), ("web", "passing"), ("*", "passing")]),
+        ("db", [("api", "critical"), ("batch", "passing"), ("web", "passing"), ("*", "passing")]),
+    ],
+)
+def test_callers_have_the_decisions_of_the_intention_check(client: Agent, name: str, expected: list[tuple[str, str]]) -> None:
+    callers = summarize(read(client, name)["Callers"])
+    assert [caller[:2] for caller in callers] == expected
+    for source, _, action in callers[:-1]:
+        check = client.http("GET", f"/v1/connect/intentions/check?source={source}&destination={name}&token={_ROOT}")
+        assert action == ("allow" if check["Allowed"] else "deny")
+
+
+def test_transparent_proxies_and_gateways_have_upstreams(client: Agent) -> None:
+    batch = read(client, "batch")
+    assert summarize(batch["Upstreams"]) == [("db", "passing", "allow"), ("*", "passing", "deny")]
+    assert (batch["IsTransparent"], batch["Upstreams"][0]["IsUsed"]) == (True, True)
+    assert summarize(read(client, "edge")["Upstreams"]) == [("*", "passing", "deny")]
+    assert summarize(read(client, "egress")["Upstreams"]) == [("bank", "passing", None)]
+    assert read(client, "bank")["Gateway"] == "egress"
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        ('service "secret" { policy = "deny" } service "edge" { policy = "deny" }', [("web", "allow"), ("*", "deny")]),
+        ('service "secret-proxy" { policy = "deny" }', [("edge", "deny"), ("web", "allow"), ("*", "deny")]),
+        ('node "n1" { policy = "deny" }', [("edge", "deny"), ("web", "allow"), ("*", "deny")]),
+        (
+            'service_prefix "" { policy = "read" intentions = "deny" }',
+            [("edge", None), ("secret", None), ("web", None), ("*", None)],
+        ),
+    ],
+)
+def test_token_sees_only_its_services_and_intentions(client: Agent, rules: str, expected: list[tuple[str, str | None]]) -> None:
+    rules += ' node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+    policy = client.http("PUT", f"/v1/acl/policy?token={_ROOT}", {"Name": uuid4().hex, "Rules": rules})
+    token = client.http("PUT", f"/v1/acl/token?token={_ROOT}", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+    topology = read(client, "api", token)
+    assert [(name, action) for name, _, action in summarize(topology["Callers"])] == expected
+    assert (topology["IsFiltered"], topology["TotalCallers"]) == (True, len(expected))
+
+
+def test_request_needs_a_readable_service(client: Agent) -> None:
+    assert client.status_of("GET", "/v1/internal/ui/topology?service=api")[0] == 403
+    assert client.status_of("GET", f"/v1/internal/ui/topology?token={_ROOT}")[0] == 400
