@@ -21,6 +21,7 @@ from discovery.features.agent_commands.schema import (
     SendRequest,
     TakeRequest,
 )
+from discovery.features.etcd import schema as etcd
 from discovery.features.history import records as history
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.schema import (
@@ -127,6 +128,9 @@ CASES: Final = (
     Case(history.HISTORY_CATALOG_CHANGES, history.CatalogChangesRequest(max_query_time=1), ("node:read:*", "service:read:*")),
     Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), ("key:read:k/*",)),
     Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), ("key:read:k/*",)),
+    Case(etcd.ETCD_LIST_KEYS, etcd.KeyListRequest(), ("acl:write",)),
+    Case(etcd.ETCD_READ_KEY, etcd.KeyRequest(key="k"), ("acl:write",)),
+    Case(etcd.ETCD_LIST_LEASES, etcd.LeaseListRequest(), ("acl:write",)),
     Case(KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
     Case(KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),

@@ -14,11 +14,12 @@ FEATURE: Final = Feature(
     extra="etcd",
     cli={"etcd": "Runs a server with the flags and variables of etcd"},
     commands=(schema.Etcd,),
-    methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER, schema.ETCD_GOSSIP_KEY),
+    methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER, schema.ETCD_GOSSIP_KEY, *schema.READ_METHODS),
+    paths=("/v1/internal/etcd/",),
     without_journal=(schema.Etcd,),
     sections={25: ("etcd", bytes), 26: ("etcd_versions", bytes)},
     snapshot_format=SnapshotFormat(
         "etcd", f"{__name__}.files.conversion", schema.MAGIC.to_bytes(4, "little"), schema.PAGE_HEADER.size
     ),
-    capabilities=(schema.ETCD, schema.GOSSIP_KEYS),
+    capabilities=(schema.ETCD, schema.GOSSIP_KEYS, schema.READS),
 )

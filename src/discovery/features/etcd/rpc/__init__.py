@@ -2,17 +2,19 @@
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
 when history ends. `membership.py` changes the members, and `autopilot.py` keeps autopilot from undoing that.
-`takeover.py` restores the database in a folder of `etcdutl snapshot restore`.
+`takeover.py` restores the database in a folder of `etcdutl snapshot restore`. `reader.py` serves the web interface.
 """
 
 from discovery.acl.identity import PermissionDenied
+from discovery.acl.permissions import ACL
 from discovery.features.etcd import schema
-from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY
+from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY, WRITE, Rule, requires
 from discovery.server.context import ServerContext
 
 from .autopilot import create_hooks
 from .backend import ServerBackend
 from .protection import EtcdProtection
+from .reader import EtcdReader
 
 
 def install(server: ServerContext) -> ServerBackend:
@@ -31,6 +33,10 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_LEASES, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_MEMBER, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_GOSSIP_KEY, backend.gossip_keys.handle, rule=SELF_CHECKED, any_server=True)
+    reader, like_snapshots = EtcdReader(server, backend, protection), Rule(check=requires(ACL, WRITE))
+    server.add_endpoint(schema.ETCD_LIST_KEYS, reader.list_keys, rule=like_snapshots, allow_stale=True)
+    server.add_endpoint(schema.ETCD_READ_KEY, reader.read_key, rule=like_snapshots, allow_stale=True)
+    server.add_endpoint(schema.ETCD_LIST_LEASES, reader.list_leases, rule=like_snapshots)
     server.protections.append(protection)
     server.on_applied.append(backend.notify)
     server.add_leader_task(backend.leader.expire_leases)

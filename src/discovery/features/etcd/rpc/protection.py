@@ -53,6 +53,16 @@ class EtcdProtection:
         if self._etcd.enabled and self._replica.configuration.cluster_id and not self._backend.has_caught_up:
             raise NoLeader("the server does not know yet whether etcd's authentication is on; its Unix socket serves snapshots")
 
+    def check_read(self) -> None:
+        """Refuse a read of keys or leases if a snapshot would be refused. Raises `PermissionDenied` and `NoLeader`."""
+        try:
+            self.check_snapshot("")
+        except PermissionDenied:
+            raise PermissionDenied(
+                "Permission denied: etcd's API requires a login or a client certificate. "
+                "Use etcdctl, or enable ACLs and use a token with acl:write"
+            ) from None
+
     async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
         """Return the token for a snapshot request from the HTTP API of this server. Raises the errors of `check_snapshot`."""
         if not self._guards_snapshots() or datacenter not in ("", self._options.datacenter):

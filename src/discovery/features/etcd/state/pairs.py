@@ -32,6 +32,10 @@ class Pair(msgspec.Struct, gc=False, eq=False):
     def value(self) -> bytes:
         return self.encoded[self.value_start : -len(_encode_lease(self.lease)) if self.lease else None]
 
+    @property
+    def value_size(self) -> int:
+        return len(self.encoded) - self.value_start - (len(_encode_lease(self.lease)) if self.lease else 0)
+
     def encode_without_value(self) -> bytes:
         return make_pair(self.key, self.create_revision, self.mod_revision, self.version, b"", self.lease).encoded
 

@@ -39,7 +39,7 @@ export function formatJson(text) {
   return text.match(JSON_TOKEN).map(formatToken).join("");
 }
 
-function listHexLines(bytes) {
+export function listHexLines(bytes) {
   return Array.from({ length: Math.ceil(bytes.length / HEX_LINE_BYTES) }, (_, line) => {
     const part = [...bytes.subarray(line * HEX_LINE_BYTES, (line + 1) * HEX_LINE_BYTES)];
     const hex = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
