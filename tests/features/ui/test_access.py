@@ -33,6 +33,11 @@ def log_in(tab: Tab, secret: str, *keys: str) -> None:
     tab.press(*keys, "Enter")
 
 
+def test_empty_list_without_token_claims_nothing(tab: Tab, protected: Agent) -> None:
+    tab.open(protected, "dc1/services")
+    expect(tab.page.locator(".empty")).to_have_text("Without a token, you see only what service:read allows. Log in")
+
+
 def test_action_without_permission_names_missing_rule(tab: Tab, protected: Agent) -> None:
     secret = create_token(protected, "web", _READ + ' service "web" { policy = "write" }')
     tab.open(protected, "dc1/services/payments")

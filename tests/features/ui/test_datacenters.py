@@ -9,6 +9,17 @@ from tests.cluster.agents import Agent, run_agent, until
 from .browser import Tab
 from .example import instance, register
 
+_RECORD_MESSAGES = """
+    window.shownMessages = new Set();
+    const record = () => shownMessages.add(document.querySelector(".message")?.textContent);
+    new MutationObserver(record).observe(document, { subtree: true, childList: true, characterData: true });
+"""
+"""A message disappears after some seconds, which a slow machine could miss."""
+
+
+def wait_for_message(tab: Tab, text: str) -> None:
+    until(lambda: text in tab.page.evaluate("[...shownMessages].join()"), f"the message {text}")
+
 
 def switch_while_dialog_loads(tab: Tab) -> None:
     delayed: list[Route] = []
@@ -19,12 +30,42 @@ def switch_while_dialog_loads(tab: Tab) -> None:
     delayed[0].continue_()
 
 
+def switch_while_module_loads(tab: Tab) -> None:
+    delayed: list[Route] = []
+    tab.page.route("**/actions/instances.js", lambda route: delayed.append(route), times=1)
+    tab.button("Deregister critical instances").click()
+    until(lambda: tab.page.title() and delayed, "the module for the dialog")
+    tab.page.get_by_label("Datacenter").select_option("dc2")
+    delayed[0].continue_()
+
+
+def go_back_between_steps(tab: Tab) -> None:
+    """Start a move, which is a write and then a deletion, and leave the datacenter while the write is under way."""
+    delayed: list[Route] = []
+    tab.button("Move").click()
+    tab.dialog.get_by_label("New name").fill("twin-moved")
+    tab.page.route("**/v1/kv/twin-moved*", lambda route: delayed.append(route), times=1)
+    tab.button("Move 1 key").click()
+    until(lambda: tab.page.title() and delayed, "the first request of the move")
+    tab.page.evaluate("history.go(-2)")
+    wait_for_message(tab, "At least 0 of 1 steps were done.")
+    tab.expect_text("dc1, answered by")
+    expect(tab.dialog).to_have_count(0)
+    delayed[0].abort()
+
+
 def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     with run_agent(tmp_path, "a.dc2.b", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={agent.address}") as remote:
         for server in (agent, remote):
             register(server, instance("twin", 1, "critical"))
         until(lambda: agent.http("GET", "/v1/catalog/service/twin?dc=dc2"), "the datacenters to join")
+        tab.page.add_init_script(_RECORD_MESSAGES)
         tab.open(agent, "dc1/services?selected=twin")
+        switch_while_module_loads(tab)
+        wait_for_message(tab, "You have left dc1")
+        expect(tab.dialog).to_have_count(0)
+        tab.page.go_back()
+        tab.expect_text("dc1, answered by")
         switch_while_dialog_loads(tab)
         expect(tab.dialog).to_contain_text("You have left dc1")
         tab.button("Close").click()
@@ -38,5 +79,12 @@ def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_
         expect(tab.sentence).to_contain_text("a.dc2.b leads.")
         tab.page.get_by_role("link", name="Members").click()
         expect(tab.page.get_by_role("link", name="a.dc2.b.dc2")).to_have_attribute("href", "/ui/dc2/nodes/a.dc2.b")
+        assert remote.put("twin-key", b"1")
+        tab.open(agent, "dc1/kv")
+        tab.page.get_by_label("Datacenter").select_option("dc2")
+        tab.page.get_by_role("link", name="twin-key", exact=True).first.click()
+        tab.requests.clear()
+        go_back_between_steps(tab)
+        assert [url.rpartition("&")[2] for method, url in tab.requests if method != "GET"] == ["dc=dc2"]
         # Queries of an open page would fail when the remote server stops.
         tab.open(agent, "settings")

@@ -92,7 +92,7 @@ def test_command_of_dialog_has_same_effect(tab: Tab, agent: Agent) -> None:
     script = f'discovery() {{ {shlex.join(agent.program)} "$@"; }}; {tab.dialog.locator(".code pre").inner_text()}'
     subprocess.run(["bash", "-c", script], env={**os.environ, "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}"}, check=True)
     assert agent.get("moved/it's%20$(x)") == b"\xff\n"
-    tab.expect_text("No keys yet.")
+    tab.expect_text("There are no keys to show.")
 
 
 def test_name_outside_of_paths_shows_conflict_and_changes_no_other_key(tab: Tab, agent: Agent) -> None:

@@ -112,7 +112,7 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
     tab.expected_failures = ["net::ERR_"]
     with run_agent(tmp_path, "s1", "-dev", '-hcl=http_config { allow_write_http_from = ["192.0.2.0/24"] }') as server:
         tab.open(server, "dc1/services?selected=consul")
-        tab.expect_text("No services yet. Register one:curl -X PUT", "Read only. Your address is not in allow_write_http_from.")
+        tab.expect_text("To register a service:curl -X PUT", "Read only. Your address is not in allow_write_http_from.")
         expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
         expect(tab.page.get_by_label("Loading")).to_have_count(0)
         server.kill()

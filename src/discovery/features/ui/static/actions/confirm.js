@@ -1,5 +1,7 @@
 /** @file Dialog that describes an action, and executes it after a confirmation. */
 import { closeDialog, Code, Dialog, notify, openDialog } from "../components/dialog.js";
+import { getLeaveSignal, runAction } from "../core/action.js";
+import { CURL_PUT } from "../core/api.js";
 import { number, unique } from "../core/format.js";
 import { agent, html, useLayoutEffect, useMemo, useState } from "../core/html.js";
 import { route } from "../core/router.js";
@@ -38,7 +40,7 @@ export function cli(command, rest) {
 /** Return a command line for a PUT request that has no command of its own. */
 export function curl(target, body) {
   const url = `${location.origin}/v1/${target}?dc=${route.value.datacenter}`;
-  return shell`curl -X PUT ${url}` + (body ? shell` -d ${JSON.stringify(body)}` : "");
+  return CURL_PUT + shell` ${url}` + (body ? shell` -d ${JSON.stringify(body)}` : "");
 }
 
 /** Run the steps that are not marked as done, until the signal aborts. Return the errors. */
@@ -49,7 +51,7 @@ async function runSteps(steps, signal) {
     for (const step of queue) {
       if (signal.aborted) return;
       try {
-        await step.run();
+        await runAction(step.run);
         step.isDone = true;
       } catch (error) {
         errors.push(error);
@@ -86,8 +88,9 @@ function useExecution(steps, onDone) {
     event.preventDefault();
     if (state.isRunning) return;
     setState({ errors: [], isRunning: true });
-    const errors = await runSteps(steps, controller.signal);
-    if (controller.signal.aborted) {
+    const signal = AbortSignal.any([controller.signal, getLeaveSignal()]);
+    const errors = await runSteps(steps, signal);
+    if (signal.aborted) {
       notify(`At least ${number(steps.filter((step) => step.isDone).length)} of ${number(steps.length)} steps were done.`);
     } else if (errors.length) {
       setState({ errors });

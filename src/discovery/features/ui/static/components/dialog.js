@@ -1,4 +1,5 @@
 /** @file Modal dialogs, short messages and the clipboard. */
+import { findLeftAction, runAction } from "../core/action.js";
 import { html, Store, useLayoutEffect, useRef, useStore } from "../core/html.js";
 import { route } from "../core/router.js";
 
@@ -8,7 +9,11 @@ const message = new Store("");
 let messageTimer;
 
 /** Show a component that renders a `Dialog`. */
-export const openDialog = (Component, props) => dialog.set(html`<${Component} key=${Math.random()} ...${props} />`);
+export function openDialog(Component, props) {
+  const error = findLeftAction();
+  if (error) notify(error.message);
+  else dialog.set(html`<${Component} key=${Math.random()} ...${props} />`);
+}
 
 export function closeDialog() {
   // This returns the focus to the element that had it before.
@@ -26,7 +31,7 @@ export function notify(text) {
 /** Call a function that the user has requested, and show its error. */
 export async function attempt(action) {
   try {
-    await action();
+    await runAction(action);
   } catch (error) {
     showText("The action failed.", `${error.message}\n${error.request ?? ""}`);
   }

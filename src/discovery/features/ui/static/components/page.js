@@ -135,12 +135,14 @@ export function Lazy({ feature, module, props, isPart, isQuiet }) {
 
 /** Advice for a list without items. `needs` is the rule without which the list is always empty. */
 export function Empty({ text, command, needs }) {
+  const mayHide = needs && agent.hasAcls;
   const subject = token.value ? "The token shows" : "Without a token, you see";
+  // Without a token, an empty list says nothing about what exists.
+  const advice = !(mayHide && !token.value) && html`<p>${text}</p>${command && html`<${Code} text=${command} />`}`;
   return html`
     <div class="empty">
-      ${needs && agent.hasAcls && html`<p>${subject} only what <code>${needs}</code> allows. <${LoginButton} /></p>`}
-      <p>${text}</p>
-      ${command && html`<${Code} text=${command} />`}
+      ${mayHide && html`<p>${subject} only what <code>${needs}</code> allows. <${LoginButton} /></p>`}
+      ${advice}
     </div>`;
 }
 
@@ -154,13 +156,14 @@ export function Tabs({ tabs, current, href, children }) {
   return html`<div class="toolbar"><nav class="tabs" aria-label="Views">${tabs.map(renderTab)}</nav>${children}</div>`;
 }
 
-/** Input for the parameter `filter`. */
-export function FilterInput({ label }) {
+/** Input for the parameter `filter`. `resets` has further parameters that a new text changes. */
+export function FilterInput({ label, resets }) {
   const input = useRef(null);
   useKeys({ f: () => input.current.focus() });
   return html`
     <input ref=${input} type="search" aria-label=${label} placeholder=${label} spellcheck=${false} autocapitalize="off"
-      value=${useStore(route).params.get("filter") ?? ""} onInput=${(event) => setParams({ filter: event.target.value })} />`;
+      value=${useStore(route).params.get("filter") ?? ""}
+      onInput=${(event) => setParams({ ...resets, filter: event.target.value })} />`;
 }
 
 /** Main column and side column. On narrow screens, a button or a new value of `opensFor` opens the side column. */

@@ -1,5 +1,6 @@
 /** @file Requests to the HTTP API, and hooks that read data and update it: by blocking queries, by polling, or once. */
-import { Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
+import { findLeftAction, getLeaveSignal } from "./action.js";
+import { agent, Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
 import { route } from "./router.js";
 
 const TOKEN_ITEM = "discovery.token";
@@ -18,6 +19,9 @@ export function setToken(secret, remember = false) {
   else sessionStorage.removeItem(TOKEN_ITEM);
   token.set(secret);
 }
+
+/** Start of a command line for a PUT request. With access control, it sends the token that the commands of the program use. */
+export const CURL_PUT = `curl -X PUT${agent.hasAcls ? ' -H "X-Consul-Token: $CONSUL_HTTP_TOKEN"' : ""}`;
 
 /** Return the time of the agent in milliseconds. */
 export const now = () => Date.now() + clockOffsetMs;
@@ -55,10 +59,6 @@ export const path = (strings, ...values) => String.raw(strings, ...values.map(en
 const parseJson = (text) => JSON.parse(text.replace(/"Flags": ?(\d+)/g, '"Flags":"$1"'));
 export const encodeJson = (value, indent = "") => JSON.stringify(value, null, indent).replace(/("[Ff]lags": ?)"(\d+)"/g, "$1$2");
 
-export function requireDatacenter(datacenter) {
-  if (datacenter !== route.value.datacenter) throw new Error(`You have left ${datacenter}, so the action was not continued.`);
-}
-
 /**
  * Send a request to the current datacenter. The data of a missing object is null.
  * The request fails if the user selects another datacenter meanwhile, so that its caller does not continue there.
@@ -69,14 +69,19 @@ export function requireDatacenter(datacenter) {
  */
 export async function request(method, target, { body, params, signal, secret = token.value } = {}) {
   const { datacenter } = route.value;
+  const leaveSignal = getLeaveSignal();
+  if (method !== "GET" && findLeftAction()) throw findLeftAction();
   const url = new URL(`/v1/${target}`, location.href);
   for (const [name, value] of Object.entries({ dc: datacenter, ...params })) url.searchParams.set(name, value);
   const description = `${method} /v1/${target}`;
-  const failWithoutResponse = (error) => Promise.reject(new ApiError(`No response: ${error.message}`, description, 0));
+  function failWithoutResponse(error) {
+    leaveSignal.throwIfAborted();
+    return Promise.reject(new ApiError(`No response: ${error.message}`, description, 0));
+  }
   /** @type {RequestInit} */
   const options = {
     method,
-    signal,
+    signal: signal ? AbortSignal.any([signal, leaveSignal]) : leaveSignal,
     headers: secret ? { "X-Consul-Token": secret } : {},
     body: body === undefined || body instanceof Uint8Array ? body : encodeJson(body),
     cache: "no-store",
@@ -86,7 +91,7 @@ export async function request(method, target, { body, params, signal, secret = t
   const { response, receivedAt, text } = await (takePreloaded(url.href) ?? fetchText(url, options)).catch(failWithoutResponse);
   const offsetMs = Date.parse(response.headers.get("Date")) - receivedAt;
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_TOLERANCE_MS) clockOffsetMs = offsetMs;
-  requireDatacenter(datacenter);
+  leaveSignal.throwIfAborted();
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
   return { data: text ? parseJson(text) : null, text, headers: response.headers, size: text.length };

@@ -6,7 +6,7 @@ import { Changes } from "../components/changes.js";
 import { copy } from "../components/dialog.js";
 import { Empty, Loaded, useTitle } from "../components/page.js";
 import { Parts } from "../components/parts.js";
-import { path, read, useLoad } from "../core/api.js";
+import { CURL_PUT, path, read, useLoad } from "../core/api.js";
 import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
 import { keyLink, link, navigate, useKeys } from "../core/router.js";
@@ -79,13 +79,13 @@ function Folder({ name, listing }) {
     kind: "main",
     run: () => navigate(link("kv", ...`${name}create`.split("/"))),
   };
-  const command = shell`curl -X PUT -d hello ${`${location.origin}/v1/kv/${encodeURI(name)}greeting`}`;
+  const command = CURL_PUT + shell` -d hello ${`${location.origin}/v1/kv/${encodeURI(name)}greeting`}`;
   const content = children.length
     ? html`
       <p class="details">This folder contains ${listNames(totals.filter(Boolean))}.</p>
       <h2 class="recent">What changed</h2>
       <div class="recent scroll" tabindex="0"><${Changes} filter=${path`kind=key&prefix=${name}`} /></div>`
-    : html`<${Empty} text="No keys yet. Write one:" command=${command} needs="key:read" />`;
+    : html`<${Empty} text="There are no keys to show. To write one:" command=${command} needs="key:read" />`;
   return html`
     <${KeyHeader} name=${name}>
       <${Button} label="Export" run=${() => exportKeys(name)} />

@@ -95,7 +95,7 @@ function ClientFacts({ name, instances }) {
   const addresses = count(unique(served.map((instance) => instance.host)).length, "address", "addresses");
   const ports = listNames(unique(served.map(({ service }) => service.Port).filter(Boolean)));
   const weights = instances.map(
-    ({ service: { Weights } }) => `${Weights?.Passing ?? 1} passing, ${Weights?.Warning ?? 1} warning`,
+    ({ service: { Weights } }) => `${Weights?.Passing ?? 1} (${Weights?.Warning ?? 1} with a warning)`,
   );
   const facts = [
     [
@@ -106,7 +106,7 @@ function ClientFacts({ name, instances }) {
     ["HTTP", html`<code>${path`/v1/health/service/${name}?passing`}${remote && `&dc=${remote}`}</code>`],
     ["Tags", renderLabels(instances, "tags")],
     ["Metadata", renderLabels(instances, "meta")],
-    ["Weight", listNames(unique(weights))],
+    ["Weight of an instance", listNames(unique(weights))],
   ];
   return html`<${Facts} facts=${facts} />`;
 }

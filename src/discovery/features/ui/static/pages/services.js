@@ -2,13 +2,13 @@
 import { Actions, rule } from "../components/actions.js";
 import { Empty, Headline, Loaded } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
-import { requireDatacenter, useSummaries } from "../core/api.js";
+import { CURL_PUT, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
 import { agent, html } from "../core/html.js";
-import { link, route } from "../core/router.js";
+import { link } from "../core/router.js";
 
-const REGISTER_COMMAND = `curl -X PUT -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
+const REGISTER_COMMAND = `${CURL_PUT} -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
 
 const renderRow = (row) => renderSummary(row, link("services", row.key), row.tags.slice(0, 20).join(", "));
 const nameRows = (rows) => listNames(rows.map((row) => row.key));
@@ -56,9 +56,7 @@ function ServicesHeadline({ rows, failedNodes, omitted }) {
 function renderActions(rows) {
   const names = rows.map((row) => row.key);
   async function run() {
-    const { datacenter } = route.value;
     const { deregisterCritical } = await import("../actions/instances.js");
-    requireDatacenter(datacenter);
     await deregisterCritical(names);
   }
   const actions = [{ label: "Deregister critical instances", shortcut: "Delete", run }];
@@ -67,7 +65,7 @@ function renderActions(rows) {
 
 export function Services({ params }) {
   const query = useSummaries("internal/ui/service-health", "Services", toSummaryRow, agent.firstRows);
-  const advice = html`<${Empty} text="No services yet. Register one:" command=${REGISTER_COMMAND} needs="service:read" />`;
+  const advice = html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read" />`;
   // The servers always register the service `consul`.
   const renderPage = ({ rows, FailedNodes = [], Omitted = { Services: 0, Instances: 0 } }) => html`
     <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} />
