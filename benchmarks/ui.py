@@ -1,9 +1,10 @@
 """Measures the Services page of the web interface in Chromium, beside Consul's page.
 
-    python -m benchmarks.ui [--services 10000] [--instances 40000] [--pages 100] [--consul PROGRAM]
+    python -m benchmarks.ui [--services 10000] [--instances 40000] [--pages 100] [--history-rows 0] [--consul PROGRAM]
 
 Each system runs alone, as one server on loopback. One page is real. The other open pages only repeat its requests, because a
 hundred pages would measure the browser. At the end, our server starts again as `traced_agent` to find its longest callback.
+With `--history-rows`, it then has a history of that size, and the timeline of a service with 200 instances is measured too.
 Needs `chromium` in PATH. Consul is left out unless it is in PATH or `--consul` names it.
 """
 
@@ -22,6 +23,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 from playwright.async_api import Browser, Page, async_playwright
 from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.features.ui.past import HISTORY, register_wide_service, write_many_rows
 
 from .forwarded_writes import read_processor_seconds
 from .loop_callbacks import register, registration, trace
@@ -240,8 +242,24 @@ class Run:
             for task in tasks:
                 task.cancel()
 
-    async def measure_callbacks(self, folder: Path, pages: int) -> None:
+    async def _measure_timeline(self, page: Page) -> None:
+        """Show a week of the service with a flapping check, and then the checks at a moment in its middle."""
+        started = time.monotonic()
+        await page.goto(f"{self._origin}/ui/dc1/services/wide?period=week")
+        await page.wait_for_selector(".timeline-chart .critical")
+        drawn = time.monotonic()
+        await page.click(".timeline-chart")
+        await page.wait_for_selector(".timeline-moment article")
+        self.report(
+            "timeline, selected moment", f"{(drawn - started) * 1000:,.0f} ms, {(time.monotonic() - drawn) * 1000:,.0f} ms"
+        )
+
+    async def measure_callbacks(self, folder: Path, pages: int, history_rows: int) -> None:
+        if history_rows:
+            register_wide_service(self._agent)
         self._agent.kill()
+        if history_rows:
+            await asyncio.to_thread(write_many_rows, self._agent, history_rows)
         recorded = trace(self._agent, folder, with_stacks=False)
         self._agent.start().ready()
         await asyncio.to_thread(until, lambda: self._agent.put("ready", b""), "the server to apply its log")
@@ -258,6 +276,10 @@ class Run:
         for target in OTHER_READS:
             await self._read(f"internal/ui/{target}")
         report_longest("reads of other pages")
+        if history_rows:
+            await self._measure_timeline(page)
+            report_longest("timeline")
+            await self._load(page)
         async with page.context, self._open_pages(pages - 1):
             for _ in range(5):
                 await self._change_check()
@@ -276,6 +298,8 @@ async def measure(system: System, browser: Browser, folder: Path, options: argpa
     agent = Agent(folder, system.name, "-server", "-bootstrap", "-ui", SETTINGS)
     if system is CONSUL:
         agent.program = [options.consul]
+    elif options.history_rows:
+        agent.flags += (HISTORY,)
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(connector=connector, auto_decompress=False, raise_for_status=True) as session:
         run = Run(system, agent, browser, session)
@@ -286,7 +310,7 @@ async def measure(system: System, browser: Browser, folder: Path, options: argpa
                 await run.measure_page(options.pages)
                 limit.cancel()
             if system is OURS:
-                await run.measure_callbacks(folder, options.pages)
+                await run.measure_callbacks(folder, options.pages, options.history_rows)
         except* MemoryError:
             run.report("run ended", f"the server needed more than {MAX_MEGABYTES} MB")
         finally:
@@ -298,6 +322,7 @@ async def main() -> None:
     parser.add_argument("--services", type=int, default=10_000)
     parser.add_argument("--instances", type=int, default=40_000)
     parser.add_argument("--pages", type=int, default=100)
+    parser.add_argument("--history-rows", type=int, default=0)
     parser.add_argument("--consul", default=shutil.which("consul"), metavar="PROGRAM")
     options = parser.parse_args()
     chromium = shutil.which("chromium") or parser.error("chromium is not in PATH, install it")

@@ -164,15 +164,20 @@ def _change_keys(past: Past) -> Iterator[Row]:
         yield replace(row, key="app/ledger/pool", value=json.dumps(pool | {"max_connections": size}, indent=2).encode())
 
 
+def register_wide_service(agent: Agent) -> None:
+    """Register the service `wide` of `write_many_rows`."""
+    register(agent, *(instance("wide", number, group="wide") for number in range(200)))
+
+
 def write_many_rows(agent: Agent, rows: int = 1_000_000) -> None:
     """Replace checks and registrations by those of a busy week. The agent must have run with `HISTORY`, and be stopped.
 
-    The service `wide` has 200 instances, `wide-N` on `wide-node-N`. A tenth of the rows belongs to the flapping check of
-    `wide-0`, and the others to `service-0` to `service-999`. Register `wide` before, or the recorder adds its deregistration.
+    A tenth of the rows belongs to the flapping check of `wide-0`, and the others to `service-0` to `service-999`.
+    Call `register_wide_service` before, or the recorder adds the deregistration of `wide`.
     """
     end = time.time_ns() // 1000 - MINUTE
     start = end - 7 * DAY
-    wide = [(f"wide-node-{number}", "wide", f"wide-{number}") for number in range(200)]
+    wide = [(f"wide-{number:02}", "wide", f"wide-{number}") for number in range(200)]
     others = [(f"node-{number // 20}", f"service-{number}", f"old-{number}") for number in range(1000)]
 
     def build_check(number: int) -> CheckRow:

@@ -42,7 +42,8 @@ export default function Instance({ segments: [name, ...rest], params }) {
 
   function renderPage(instances) {
     const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
-    if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />`;
+    const top = html`<${Parts} slot="instance-top" name=${name} node=${node} instanceId=${id} params=${params} />`;
+    if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />${top}`;
     const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }, ...listProxyTabs(instance), ...partTabs("instance-tab")];
     const wanted = tab === "upstreams" ? "proxy" : tab;
     const current = tabs.some((candidate) => candidate.id === wanted) ? wanted : "checks";
@@ -53,7 +54,7 @@ export default function Instance({ segments: [name, ...rest], params }) {
         Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
       <//>
       <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
-        <${Parts} slot="instance-top" name=${name} instance=${instance} params=${params} />
+        ${top}
         <${Tabs} tabs=${tabs} current=${current} href=${(view) => link("services", name, "instances", node, id, view)} />
         ${current === "checks" && html`<${Checks} checks=${instance.checks} />`}
         ${current === "proxy" && html`<${Sidecars} instance=${instance} />`}

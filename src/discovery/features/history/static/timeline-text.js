@@ -1,0 +1,93 @@
+/** @file Times and facts of a timeline as text. */
+import { now } from "../../ui/static/core/api.js";
+import { capitalize, count, number } from "../../ui/static/core/format.js";
+import { PROBLEMS, stateWords } from "../../ui/static/core/health.js";
+import { isProblem, SECOND } from "./timeline-segments.js";
+
+const UNITS = { day: 86_400, hour: 3600, minute: 60, second: 1 };
+
+export const formatDay = (time) => new Date(time / 1000).toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+
+export const formatClock = (time, hasSeconds = false) => new Date(time / 1000).toTimeString().slice(0, hasSeconds ? 8 : 5);
+
+/** Return "03:12" for today, and "1 Dec 03:12" for other days. */
+export function formatTime(time, hasSeconds = false) {
+  const isToday = new Date(time / 1000).toDateString() === new Date(now()).toDateString();
+  return `${isToday ? "" : `${formatDay(time)} `}${formatClock(time, hasSeconds)}`;
+}
+
+/** Return the length in the largest unit of which it has at least two, such as "90 minutes". */
+function formatLength(length) {
+  if (length < SECOND) return "less than a second";
+  const [unit, seconds] = Object.entries(UNITS).find(([, size]) => size === 1 || length >= 2 * size * SECOND);
+  return count(Math.floor(length / SECOND / seconds), unit);
+}
+
+const lengthOf = ({ start, end }) => end - start;
+const sum = (values) => values.reduce((total, value) => total + value, 0);
+const countTimes = (times) => ["once", "twice"][times - 1] ?? `${number(times)} times`;
+const nameState = (state) => capitalize(stateWords(state));
+
+/** Return "was critical" or "had a warning". `verb` is "was" or "were". */
+export const pastPredicate = (state, verb) => (state === "warning" ? "had a warning" : `${verb} ${stateWords(state)}`);
+
+/** Return the state of a segment in a few words. */
+export function describeSegment({ state, affected, total }) {
+  if (state === "gap") return "not recorded";
+  if (state === "absent") return "not registered";
+  return total > 1 ? `${number(affected)} of ${number(total)} ${stateWords(state)}` : stateWords(state);
+}
+
+/** Return "14 minutes since 03:12". It may have lasted longer if it touches a gap, or the start of the timeline. */
+function describeEpisode(episode, { episodes, isLive }) {
+  const { start, affected, total } = episode;
+  const place = episodes.indexOf(episode);
+  const lasts = isLive && place === episodes.length - 1;
+  const neighbours = [episodes[place - 1], ...(lasts ? [] : [episodes[place + 1]])];
+  const isCut = neighbours.some((other) => !other || other.state === "gap") && lengthOf(episode) >= SECOND;
+  const length = `${isCut ? "at least " : ""}${formatLength(lengthOf(episode))}`;
+  const share = total > 1 ? `, on up to ${number(affected)} of ${number(total)} instances` : "";
+  return `${length} ${lasts ? "since" : "from"} ${formatTime(start)}${share}`;
+}
+
+/** Return the sentence about the times with one state, or nothing if there are none. */
+function describeState(state, timeline) {
+  const episodes = timeline.episodes.filter((episode) => episode.state === state);
+  if (!episodes.length) return "";
+  const [name, last] = [nameState(state), episodes.at(-1)];
+  const lasts = timeline.isLive && last === timeline.episodes.at(-1);
+  const periods = timeline.periods.filter(({ row }) => row.State === state);
+  // The lengths of combined periods include passing times.
+  if (periods.some(({ row }) => row.Count > 1)) {
+    const times = number(sum(periods.map(({ row }) => row.Count)));
+    const end = lasts ? "now" : formatTime(last.end);
+    return `Checks ${pastPredicate(state, "were")} ${times} times between ${formatTime(episodes[0].start)} and ${end}.`;
+  }
+  if (episodes.length === 1) return `${name} for ${describeEpisode(last, timeline)}.`;
+  if (lasts) return `${name} for ${describeEpisode(last, timeline)}, and ${countTimes(episodes.length - 1)} before.`;
+  const longest = episodes.reduce((best, episode) => (lengthOf(episode) > lengthOf(best) ? episode : best));
+  return `${name} ${countTimes(episodes.length)}, the longest for ${describeEpisode(longest, timeline)}.`;
+}
+
+function describeProblems(timeline) {
+  const { episodes, isLive } = timeline;
+  const worst = PROBLEMS.find((state) => episodes.some((episode) => episode.state === state));
+  if (!worst) return episodes.some(({ state }) => state === "passing") ? "No problem was recorded." : "No instance was recorded.";
+  const present = episodes.at(-1);
+  const isOther = isLive && isProblem(present) && present.state !== worst;
+  return `${isOther ? `${describeState(present.state, timeline)} ` : ""}${describeState(worst, timeline)}`;
+}
+
+function describeLimits({ episodes, gaps: [{ end: start }], from }) {
+  const gaps = episodes.filter(({ state }) => state === "gap");
+  const missing = sum(gaps.map((gap) => Math.max(0, gap.end - Math.max(gap.start, start))));
+  const lastRegistered = episodes.at(-1).state === "absent" && episodes.findLast(({ state, total }) => state !== "gap" && total);
+  return [
+    lastRegistered && `Registered until ${formatTime(lastRegistered.end)}.`,
+    start > from && `Nothing is recorded before ${formatTime(start)}.`,
+    missing > 0 && `Not recorded for ${formatLength(missing)}.`,
+  ];
+}
+
+/** Return the sentences about the problems of a timeline, and those about the times of which it says nothing. */
+export const describeTimeline = (timeline) => [describeProblems(timeline), describeLimits(timeline).filter(Boolean).join(" ")];

@@ -1,0 +1,100 @@
+/** @file Health of a service or an instance over an hour, a day or a week. The address has `period`, `until` and `at`. */
+import { Off } from "../../ui/static/components/parts.js";
+import { now, read, useLoad } from "../../ui/static/core/api.js";
+import { capitalize } from "../../ui/static/core/format.js";
+import { agent, html, loadStyle, useRef } from "../../ui/static/core/html.js";
+import { setParams } from "../../ui/static/core/router.js";
+import { Chart } from "./timeline-chart.js";
+import { Moment } from "./timeline-moment.js";
+import { buildTimeline, encodeTime, parseTime, SECOND } from "./timeline-segments.js";
+import { describeTimeline } from "./timeline-text.js";
+
+await loadStyle(import.meta.resolve("./timeline.css"));
+
+const PERIODS = new Map(Object.entries({ hour: 3600 * SECOND, day: 86_400 * SECOND, week: 604_800 * SECOND }));
+const USUAL_PERIOD = "day";
+const POLL_MS = 3000;
+/** A timeline that is slow to read waits this multiple of its time in addition, because the recorder waits for each read. */
+const PAUSE_FACTOR = 10;
+const MAX_PAUSE_MS = 15_000;
+
+/** Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history. */
+async function readTimeline(filter, length, until, signal) {
+  const from = (until || now() * 1000) - length;
+  const period = { since: encodeTime(from), ...(until && { until: encodeTime(until) }) };
+  const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
+  if (!health.Node) return null;
+  const gaps = await read(`history/gaps?${new URLSearchParams({ ...period, agent: health.Node, limit: "10000" })}`, signal);
+  // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
+  const times = [health.Start, ...health.Rows.map((row) => row.EndTime || row.StartTime)];
+  const to = until || Math.max(now() * 1000, parseTime(times.reduce((a, b) => (a > b ? a : b))) + 1);
+  return buildTimeline(health, gaps.Rows, { from, to, isLive: !until });
+}
+
+function useTimeline(filter, length, until) {
+  const key = JSON.stringify([filter, length, until]);
+  const last = useRef({ key: "", ms: 0 });
+  async function load(signal) {
+    const pauseMs = last.current.key === key ? Math.min(MAX_PAUSE_MS, last.current.ms * PAUSE_FACTOR) : 0;
+    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    const started = performance.now();
+    const timeline = await readTimeline(filter, length, until, signal);
+    last.current = { key, ms: performance.now() - started };
+    return timeline;
+  }
+  const query = useLoad(key, load, until ? 0 : POLL_MS);
+  // The previous period remains until the next one has been read, so that the chart keeps the focus.
+  const shown = useRef(undefined);
+  if (query.data !== undefined || query.error) shown.current = query.data;
+  return { ...query, data: shown.current };
+}
+
+/** Return the end of the timeline, or NaN for now. A moment outside of the timeline moves it, and is then in its middle. */
+function findEnd(until, at, length) {
+  const present = now() * 1000;
+  const end = at < (until || present) - length || at >= until ? at + length / 2 : until;
+  return end > length && end < present ? end : Number.NaN;
+}
+
+function Summary({ query: { data, error } }) {
+  // The page itself reports a lost connection.
+  if (error && (error.status || !data)) return html`<span class="quiet">The timeline could not be read: ${error.message}</span>`;
+  if (!data) return null;
+  const [problems, limits] = describeTimeline(data);
+  const rules = agent.hasAcls && !data.instances.length && " It shows only what service:read and node:read allow.";
+  return html`${problems} <span class="quiet">${limits}${rules}</span>`;
+}
+
+/** `filter` has the query parameters that select the service or the instance. */
+function TimelineView({ filter, params }) {
+  const period = PERIODS.has(params.get("period")) ? params.get("period") : USUAL_PERIOD;
+  const requested = parseTime(params.get("at"));
+  const until = findEnd(parseTime(params.get("until")), requested, PERIODS.get(period));
+  const query = useTimeline(filter, PERIODS.get(period), until);
+  const timeline = query.data;
+  if (timeline === null) return html`<${Off} text="For a timeline, add to a server:" setting='history { retention = "30d" }' />`;
+
+  const at = timeline && requested >= timeline.from && requested < timeline.to ? requested : Number.NaN;
+  // A timeline that ends now would move when its first moment has been selected.
+  const endFor = (time) => until || (time < timeline.from + 60 * SECOND && timeline.to);
+  const select = (time) => setParams({ at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
+  const renderPeriod = (id) => html`
+    <button aria-pressed=${id === period} onClick=${() => setParams({ period: id === USUAL_PERIOD ? "" : id, until: "" })}>
+      ${capitalize(id)}
+    </button>`;
+  return html`
+    <section class="timeline" aria-label="Timeline">
+      <div class="timeline-header">
+        <p><${Summary} query=${query} /></p>
+        <div class="timeline-periods" role="group" aria-label="Period">${[...PERIODS.keys()].map(renderPeriod)}</div>
+      </div>
+      <div class="timeline-frame">${timeline && html`<${Chart} timeline=${timeline} at=${at} onSelect=${select} />`}</div>
+      ${at > 0 && html`<${Moment} timeline=${timeline} filter=${filter} at=${at} onSelect=${select} />`}
+    </section>`;
+}
+
+/** `node` and `instanceId` select one instance of the service `name`. */
+export default function Timeline({ name, node, instanceId, params }) {
+  const filter = { service: name, ...(node && { node, "service-id": instanceId }) };
+  return html`<${TimelineView} key=${JSON.stringify(filter)} filter=${filter} params=${params} />`;
+}

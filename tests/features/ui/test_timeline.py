@@ -1,0 +1,90 @@
+"""Timelines of services and instances: their sentences, the selection of a moment, and the times that are not recorded."""
+
+import re
+from datetime import UTC, datetime
+from urllib.parse import quote
+
+from playwright.sync_api import expect
+
+from discovery.features.history.records import SECOND
+from tests.cluster.agents import Agent
+
+from .browser import Tab
+from .example import TIMEOUT_OUTPUT, instance, register
+from .past import DAY, HOUR, MINUTE, Past
+
+_DAY = r"(\d+ \w+ )?"
+"""Times before midnight have their day."""
+
+
+def encode(time: int) -> str:
+    return quote(datetime.fromtimestamp(time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+
+
+def clock(time: int) -> str:
+    return _DAY + datetime.fromtimestamp(time // SECOND, UTC).astimezone().strftime("%H:%M")
+
+
+def test_pointer_and_keyboard_select_the_moments_of_an_outage(tab: Tab, past: Past) -> None:
+    end = past.blip + 10 * MINUTE
+    tab.open(past.agent, f"dc1/services/payments?until={encode(end)}")
+    timeline, moment, chart = tab.page.locator(".timeline"), tab.page.locator(".timeline-moment"), tab.page.get_by_role("slider")
+    facts = rf"Critical twice, the longest for 14 minutes from {clock(past.outage + 2 * MINUTE)}, on up to 4 of 13 instances\."
+    expect(timeline).to_contain_text(re.compile(facts + r" Not recorded for 40 minutes\."))
+
+    # Two seconds of a day are a fortieth of a pixel.
+    box = chart.bounding_box()
+    assert box is not None
+    chart.click(position={"x": box["width"] * (1 - 10 * MINUTE / DAY) - 3, "y": 10})
+    expect(moment.locator("article").first).to_contain_text(re.compile("critical *payments-5.*connection refused"))
+    assert f"at={encode(past.blip)}" in tab.page.url
+
+    tab.press("PageUp", "PageUp")
+    expect(moment).to_contain_text("Not recorded. The recording agent was stopped.")
+    expect(moment.locator("article")).to_have_count(0)
+    tab.press("PageUp", "PageUp", "PageUp")
+    expect(moment).to_contain_text("13 instances: 4 critical, 9 passing.")
+    expect(moment.get_by_text(TIMEOUT_OUTPUT)).to_have_count(1)
+    tab.check_accessibility()
+
+    moment.get_by_role("link", name="payments-13").click()
+    expect(tab.sentence).to_have_text("payments-13 is not registered on web-13.")
+    expect(moment).to_contain_text("payments-13 was critical.")
+    expect(timeline).to_contain_text(re.compile(f"Registered until {clock(past.outage + HOUR)}"))
+    tab.activate("Hour")
+    expect(chart).to_have_attribute("aria-valuemax", "3600")
+    expect(chart).to_have_attribute("aria-valuenow", "1800")
+    tab.page.set_viewport_size({"width": 320, "height": 640})
+    assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
+    tab.press("Escape")
+    expect(moment).to_have_count(0)
+    expect(timeline).to_contain_text("No instance was recorded.")
+
+
+def test_failed_node_counts_and_time_before_the_history_is_unknown(tab: Tab, past: Past) -> None:
+    tab.open(past.agent, f"dc1/services/ledger-db/instances/db-02/ledger-db-2?period=week&at={encode(past.outage)}")
+    tab.expect_text("Critical for 12 minutes from", "Nothing is recorded before", "Agent not live or unreachable")
+    tab.page.get_by_role("slider").press("Home")
+    tab.expect_text("Not recorded. The history begins later.")
+    expect(tab.page.get_by_role("slider")).to_be_focused()
+
+
+def test_timeline_shows_new_maintenance_of_an_unusual_name(tab: Tab, past: Past) -> None:
+    name = '__proto__/<b> "ä"&x'
+    row = instance(name)
+    register(past.agent, row)
+    tab.open(past.agent, f"dc1/services/{quote(name, safe='')}?period=hour")
+    tab.expect_text("No problem was recorded.")
+    expect(tab.page.locator(".timeline-chart .absent")).to_be_visible()
+    row["Checks"][0] |= {"CheckID": f"_service_maintenance:{name}-1", "Status": "critical", "Notes": "New disk"}
+    register(past.agent, row)
+    expect(tab.page.locator(".timeline")).to_contain_text(re.compile(r"In maintenance for .* since "))
+    tab.page.get_by_role("slider").press("PageUp")
+    expect(tab.page.locator(".timeline-moment")).to_contain_text(re.compile("was in maintenance.*New disk"))
+    past.agent.http("PUT", "/v1/catalog/deregister", {"Node": row["Node"], "ServiceID": row["Service"]["ID"]})
+
+
+def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> None:
+    tab.open(agent, "dc1/services/consul")
+    tab.expect_text('history { retention = "30d" }')
+    expect(tab.page.get_by_role("slider")).to_have_count(0)
