@@ -47,6 +47,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
 
     `more`: the next page may have rows, also if this one has none. `reset`: the rows of earlier pages must be dropped.
     `recorded`: whether the values of the requested key are recorded. `stopped_seconds`: the duration of a gap that has not ended.
+    `unreachable`: with the parameter `optional` and no history, the servers that may have one.
     """
 
     rows: RowsT
@@ -57,6 +58,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
     start: str
     recorded: bool | None = None
     stopped_seconds: int | None = None
+    unreachable: list[str] | None = None
 
 
 class OwnHistory:
@@ -116,30 +118,35 @@ async def _list_rows(context: RequestContext, table: str) -> Reply:
     if reader and request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name)):
         reply = await reader.read(request, await context.identify())
     else:
-        try:
-            reply = await _read_from_servers(context, request)
-        except DiscoveryError as error:
-            if error.status != _NOT_IMPLEMENTED or "optional" not in context.params:
-                raise
-            reply = HistoryReply(rows=b"[]")
-    rows = msgspec.Raw(reply.rows)
+        reply = await _read_from_servers(context, request, is_optional="optional" in context.params)
+    rows = msgspec.Raw(reply.rows or b"[]")
     page = HistoryPage(
-        rows, reply.cursor, reply.more, reply.reset, reply.node, reply.start, reply.recorded, reply.stopped_seconds
+        rows,
+        reply.cursor,
+        reply.more,
+        reply.reset,
+        reply.node,
+        reply.start,
+        reply.recorded,
+        reply.stopped_seconds,
+        reply.unreachable or None,
     )
     return context.json_reply(page)
 
 
-async def _read_from_servers(context: RequestContext, request: HistoryRequest) -> HistoryReply:
+async def _read_from_servers(context: RequestContext, request: HistoryRequest, *, is_optional: bool) -> HistoryReply:
     try:
         reply = await context.call(schema.HISTORY_READ, request)
     except DiscoveryError as error:
         if error.status == InvalidRequest.status or not is_unavailable(error):
             raise
+        if is_optional:
+            return HistoryReply()
         raise DiscoveryError(
             "Some servers run Consul or an older release. Upgrade them, or send the request to an agent that records a history.",
             status=_NOT_IMPLEMENTED,
         ) from None
-    if reply.node:
+    if reply.node or is_optional:
         return reply
     if reply.unreachable:
         names = ", ".join(reply.unreachable)

@@ -66,7 +66,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "node-checks": _flag("Add the checks of the nodes on which the service runs."),
     "node-meta": _parameter(_TEXT_LIST, "Metadata that the node must have, as `key:value`."),
     "note": _parameter(_TEXT, "Output of the check."),
-    "optional": _flag("Reply with an empty page instead of status 501 if no server has a history."),
+    "optional": _flag("Reply with an empty page instead of an error if no history is available."),
     "passing": _flag("Return only instances whose checks are all passing."),
     "pem": _flag("Return the certificates as text in PEM."),
     "policy": _parameter(_TEXT, "ID of a policy."),

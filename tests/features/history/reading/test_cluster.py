@@ -54,6 +54,7 @@ def test_history_follows_permissions_and_needs_no_leader(tmp_path: Path) -> None
 
         second.kill()
         assert plain.status_of("GET", f"{path}&cursor={cursor}")[0] == 503
+        assert plain.http("GET", f"{path}&cursor={cursor}&optional")["Unreachable"] == ["s3"]
         page = until(lambda: plain.http("GET", f"{path}&after={cursor}"), "another history")
         assert (page["Node"], page["Reset"]) == ("s2", True)
 

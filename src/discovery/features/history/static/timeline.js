@@ -1,7 +1,7 @@
 /** @file Health of a service or an instance over an hour, a day or a week. The address has `period`, `until` and `at`. */
 import { Off } from "../../ui/static/components/parts.js";
 import { now, read, useLoad } from "../../ui/static/core/api.js";
-import { capitalize } from "../../ui/static/core/format.js";
+import { capitalize, listNames } from "../../ui/static/core/format.js";
 import { agent, html, loadStyle, useRef } from "../../ui/static/core/html.js";
 import { setParams } from "../../ui/static/core/router.js";
 import { Chart } from "./timeline-chart.js";
@@ -16,13 +16,14 @@ const USUAL_PERIOD = "day";
 const POLL_MS = 3000;
 /** A timeline that is slow to read waits this multiple of its time in addition, because the recorder waits for each read. */
 const PAUSE_FACTOR = 10;
-const MAX_PAUSE_MS = 15_000;
+const MAX_PAUSE_MS = 10_000;
 
 /** Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history. */
 async function readTimeline(filter, length, until, signal) {
   const from = (until || now() * 1000) - length;
   const period = { since: encodeTime(from), ...(until && { until: encodeTime(until) }) };
   const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
+  if (health.Unreachable) throw new Error(`No history is available from ${listNames(health.Unreachable)}.`);
   if (!health.Node) return null;
   const gaps = await read(`history/gaps?${new URLSearchParams({ ...period, agent: health.Node, limit: "10000" })}`, signal);
   // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
@@ -33,13 +34,13 @@ async function readTimeline(filter, length, until, signal) {
 
 function useTimeline(filter, length, until) {
   const key = JSON.stringify([filter, length, until]);
-  const last = useRef({ key: "", ms: 0 });
+  const last = useRef({ key: "", pauseMs: 0 });
   async function load(signal) {
-    const pauseMs = last.current.key === key ? Math.min(MAX_PAUSE_MS, last.current.ms * PAUSE_FACTOR) : 0;
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    const pauseMs = last.current.key === key ? Math.min(MAX_PAUSE_MS, last.current.pauseMs) : 0;
+    if (pauseMs) await new Promise((resolve) => setTimeout(resolve, pauseMs));
     const started = performance.now();
     const timeline = await readTimeline(filter, length, until, signal);
-    last.current = { key, ms: performance.now() - started };
+    last.current = { key, pauseMs: timeline ? (performance.now() - started) * PAUSE_FACTOR : MAX_PAUSE_MS };
     return timeline;
   }
   const query = useLoad(key, load, until ? 0 : POLL_MS);
@@ -58,7 +59,8 @@ function findEnd(until, at, length) {
 
 function Summary({ query: { data, error } }) {
   // The page itself reports a lost connection.
-  if (error && (error.status || !data)) return html`<span class="quiet">The timeline could not be read: ${error.message}</span>`;
+  if (error && (error.status !== 0 || !data))
+    return html`<span class="quiet">The timeline could not be read: ${error.message}</span>`;
   if (!data) return null;
   const [problems, limits] = describeTimeline(data);
   const rules = agent.hasAcls && !data.instances.length && " It shows only what service:read and node:read allow.";
