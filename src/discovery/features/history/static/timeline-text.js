@@ -38,16 +38,16 @@ export function describeSegment({ state, affected, total }) {
   return total > 1 ? `${number(affected)} of ${number(total)} ${stateWords(state)}` : stateWords(state);
 }
 
+const describeShare = ({ affected, total }) => (total > 1 ? `, on up to ${number(affected)} of ${number(total)} instances` : "");
+
 /** Return "14 minutes since 03:12". It may have lasted longer if it touches a gap, or the start of the timeline. */
 function describeEpisode(episode, { episodes, isLive }) {
-  const { start, affected, total } = episode;
   const place = episodes.indexOf(episode);
   const lasts = isLive && place === episodes.length - 1;
   const neighbours = [episodes[place - 1], ...(lasts ? [] : [episodes[place + 1]])];
   const isCut = neighbours.some((other) => !other || other.state === "gap") && lengthOf(episode) >= SECOND;
   const length = `${isCut ? "at least " : ""}${formatLength(lengthOf(episode))}`;
-  const share = total > 1 ? `, on up to ${number(affected)} of ${number(total)} instances` : "";
-  return `${length} ${lasts ? "since" : "from"} ${formatTime(start)}${share}`;
+  return `${length} ${lasts ? "since" : "from"} ${formatTime(episode.start)}${describeShare(episode)}`;
 }
 
 /** Return the sentence about the times with one state, or nothing if there are none. */
@@ -61,7 +61,8 @@ function describeState(state, timeline) {
   if (periods.some(({ row }) => row.Count > 1)) {
     const times = number(sum(periods.map(({ row }) => row.Count)));
     const end = lasts ? "now" : formatTime(last.end);
-    return `Checks ${pastPredicate(state, "were")} ${times} times between ${formatTime(episodes[0].start)} and ${end}.`;
+    const share = describeShare(episodes.reduce((widest, episode) => (episode.affected > widest.affected ? episode : widest)));
+    return `Checks ${pastPredicate(state, "were")} ${times} times between ${formatTime(episodes[0].start)} and ${end}${share}.`;
   }
   if (episodes.length === 1) return `${name} for ${describeEpisode(last, timeline)}.`;
   if (lasts) return `${name} for ${describeEpisode(last, timeline)}, and ${countTimes(episodes.length - 1)} before.`;
