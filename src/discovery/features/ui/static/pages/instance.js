@@ -44,7 +44,11 @@ export default function Instance({ segments: [name, ...rest], params }) {
     const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
     const top = html`<${Parts} slot="instance-top" name=${name} node=${node} instanceId=${id} params=${params} />`;
     if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />${top}`;
-    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }, ...listProxyTabs(instance), ...partTabs("instance-tab")];
+    const tabs = [
+      { id: "checks", label: "Checks", total: instance.checks.length },
+      ...listProxyTabs(instance),
+      ...partTabs("instance-tab"),
+    ];
     const wanted = tab === "upstreams" ? "proxy" : tab;
     const current = tabs.some((candidate) => candidate.id === wanted) ? wanted : "checks";
     return html`
