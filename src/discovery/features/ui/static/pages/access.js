@@ -1,25 +1,27 @@
 /** @file Access: tokens, policies and roles. */
-import { deleteObject, editObject, linkNames } from "../actions/access.js";
+import { deleteObject } from "../actions/access.js";
 import { Actions, rule, useMissingRule } from "../components/actions.js";
 import { List } from "../components/list.js";
 import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
 import { path, read, useLoad, useWatch } from "../core/api.js";
 import { capitalize, count } from "../core/format.js";
+import { listGrants } from "../core/grants.js";
 import { agent, html } from "../core/html.js";
 import { link } from "../core/router.js";
+import { editObject } from "../forms/access.js";
 
 const KINDS = { tokens: "token", policies: "policy", roles: "role" };
+/** @type {Intl.DateTimeFormatOptions} */
+const EXPIRY_FORMAT = { dateStyle: "medium", timeStyle: "long" };
 const TABS = Object.keys(KINDS).map((id) => ({ id, label: capitalize(id) }));
 
 function toRow(object) {
   const key = object.AccessorID ?? object.ID;
-  const grants = linkNames(
-    [object.Policies, object.Roles, object.ServiceIdentities, object.NodeIdentities].flatMap((links) => links ?? []),
-  );
+  const grants = listGrants(object).flatMap(({ texts }) => texts);
   return {
     key,
     name: object.Name || object.Description || key,
-    remark: grants || (object.Name ? object.Description : ""),
+    remark: grants.join(", ") || (object.Name ? object.Description : ""),
     object,
   };
 }
@@ -28,12 +30,10 @@ const listFacts = (object) => [
   ["Name", object.Name],
   ["Description", object.Description],
   [object.AccessorID ? "Accessor" : "ID", html`<code>${object.AccessorID ?? object.ID}</code>`],
-  ["Policies", linkNames(object.Policies)],
-  ["Roles", linkNames(object.Roles)],
-  ["Service identities", linkNames(object.ServiceIdentities)],
-  ["Node identities", linkNames(object.NodeIdentities)],
+  ...listGrants(object).map(({ label, texts }) => [label, texts.length > 0 && texts.map((text) => html`<div>${text}</div>`)]),
+  ["Auth method", object.AuthMethod],
   ["Datacenters", object.Local ? "Only this one" : object.Datacenters?.join(", ")],
-  ["Expires", object.ExpirationTime],
+  ["Expires", object.ExpirationTime && new Date(object.ExpirationTime).toLocaleString("en-GB", EXPIRY_FORMAT)],
   ["Rules", object.Rules && html`<pre>${object.Rules}</pre>`],
 ];
 

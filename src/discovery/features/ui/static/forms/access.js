@@ -1,0 +1,160 @@
+/** @file Forms for tokens, policies and roles. */
+import { CloseButton, Code, Dialog, openDialog } from "../components/dialog.js";
+import { path, read, send, useLoad } from "../core/api.js";
+import { listGrants } from "../core/grants.js";
+import { html } from "../core/html.js";
+import { route } from "../core/router.js";
+import { LINE_END, restoreLineEnds } from "../keys/diff.js";
+import { bindFields, Checkbox, Choice, Items, Text } from "./fields.js";
+import { openForm } from "./form.js";
+import { NameInput } from "./name-input.js";
+
+const RULES_EXAMPLE = 'key_prefix "app/" {\n  policy = "read"\n}';
+
+const Name = (props) => html`<${NameInput} required hidesLabel ...${props} />`;
+
+const Datacenters = (props) => html`
+  <${Items} label="Valid in" noun="datacenter" blank="" empty="All datacenters" ...${props}>
+    ${(value, onChange) => html`<${Name} kind="datacenter" label="Datacenter" value=${value} onChange=${onChange} />`}
+  <//>`;
+
+/** Policies or roles. A link whose name is edited loses its ID, which would have priority. */
+const Links = ({ noun, ...props }) => html`
+  <${Items} noun=${noun} blank=${{ Name: "" }} ...${props}>
+    ${(link, onChange) => html`
+      <${Name} kind=${noun} label="Name of the ${noun}" value=${link.Name} onChange=${(name) => onChange({ Name: name })} />`}
+  <//>`;
+
+function renderNodeIdentity(identity, onChange) {
+  const bind = bindFields(identity, onChange);
+  return html`
+    <${Name} kind="node" label="Node" ...${bind("NodeName")} />
+    <${Name} kind="datacenter" label="Datacenter" ...${bind("Datacenter")} />`;
+}
+
+function TemplatedPolicy({ policy, onChange, templates }) {
+  const { TemplateName, TemplateVariables } = policy;
+  const options = Object.fromEntries([...Object.keys(templates), TemplateName].map((name) => [name, name]));
+  const choose = (name) =>
+    onChange({ ...policy, TemplateName: name, TemplateVariables: templates[name]?.Schema ? TemplateVariables : undefined });
+  const variable = { value: TemplateVariables?.name, onChange: (name) => onChange({ ...policy, TemplateVariables: { name } }) };
+  const kind = TemplateName === "builtin/node" ? "node" : "service";
+  return html`
+    <${Choice} label="Template" hidesLabel options=${options} value=${TemplateName} onChange=${choose} />
+    ${templates[TemplateName]?.Schema && html`<${Name} kind=${kind} label="Name for the template" ...${variable} />`}
+    <${Datacenters} ...${bindFields(policy, onChange)("Datacenters")} />`;
+}
+
+/** Identities and templated policies, which both tokens and roles have. */
+function Identities({ bind, isLocal }) {
+  const { data: templates = {} } = useLoad("templates", (signal) => read("acl/templated-policies", signal));
+  function renderService(identity, onChange) {
+    const bindIdentity = bindFields(identity, onChange);
+    return html`
+      <${Name} kind="service" label="Service" ...${bindIdentity("ServiceName")} />
+      ${(!isLocal || identity.Datacenters?.length > 0) && html`<${Datacenters} ...${bindIdentity("Datacenters")} />`}`;
+  }
+  return html`
+    <${Items} label="Service identities" noun="service identity" blank=${{}} ...${bind("ServiceIdentities")}>${renderService}<//>
+    <${Items} label="Node identities" noun="node identity" blank=${{ Datacenter: route.value.datacenter }}
+      ...${bind("NodeIdentities")}>${renderNodeIdentity}<//>
+    <${Items} label="Templated policies" noun="templated policy" blank=${{ TemplateName: "builtin/service" }}
+      ...${bind("TemplatedPolicies")}>
+      ${(policy, onChange) => html`<${TemplatedPolicy} policy=${policy} onChange=${onChange} templates=${templates} />`}
+    <//>`;
+}
+
+function TokenFields({ draft, onChange, isNew }) {
+  const bind = bindFields(draft, onChange);
+  const lifetime = html`
+    <${Text} label="Expires after" placeholder="Never. Or from 1m to 24h, such as 1h30m" pattern="([0-9.]+[hms])+"
+      title="A duration from 1m to 24h, such as 1h30m." ...${bind("ExpirationTTL")} />
+    <${Checkbox} label="Local: valid only in ${route.value.datacenter}" ...${bind("Local")} />`;
+  return html`
+    <div class="inputs">
+      <${Text} label="Description" ...${bind("Description")} />
+      <${Text} label="Name" placeholder="Optional" ...${bind("Name")} />
+    </div>
+    <${Links} label="Policies" noun="policy" ...${bind("Policies")} />
+    <${Links} label="Roles" noun="role" ...${bind("Roles")} />
+    <${Identities} bind=${bind} isLocal=${draft.Local} />
+    ${isNew ? lifetime : html`<p class="quiet">The expiry of a token, and whether it is local, cannot change.</p>`}`;
+}
+
+const NameAndDescription = ({ bind }) => html`
+  <div class="inputs">
+    <${Text} label="Name" required ...${bind("Name")} />
+    <${Text} label="Description" ...${bind("Description")} />
+  </div>`;
+
+function RoleFields({ draft, onChange }) {
+  const bind = bindFields(draft, onChange);
+  return html`
+    <${NameAndDescription} bind=${bind} />
+    <${Links} label="Policies" noun="policy" ...${bind("Policies")} />
+    <${Identities} bind=${bind} />`;
+}
+
+function PolicyFields({ draft, onChange }) {
+  const bind = bindFields(draft, onChange);
+  return html`
+    <${NameAndDescription} bind=${bind} />
+    <${Text} label="Rules" isLong placeholder=${RULES_EXAMPLE} ...${bind("Rules")} />
+    <${Datacenters} ...${bind("Datacenters")} />`;
+}
+
+const FIELDS = { token: TokenFields, role: RoleFields, policy: PolicyFields };
+
+function describe(object) {
+  const facts = [
+    [object.AccessorID ? "Accessor" : "ID", object.AccessorID ?? object.ID],
+    ["Name", object.Name],
+    ["Description", object.Description],
+    ...listGrants(object).flatMap(({ noun, texts }) => texts.map((text) => [noun, text])),
+    ["Valid in", object.Datacenters?.join(", ")],
+  ];
+  const lines = facts.filter(([, value]) => value).map(([label, value]) => `${label}: ${value}`);
+  return [...lines, ...(object.Rules?.split(LINE_END) ?? [])];
+}
+
+const Secret = ({ token }) => html`
+  <${Dialog} title="Secret of the new token">
+    <p>Copy it now. This interface does not show it again.</p>
+    <${Code} text=${token.SecretID} />
+    <p class="quiet">Logs and lists name the token by its accessor, <code>${token.AccessorID}</code>.</p>
+    <${CloseButton} />
+  <//>`;
+
+/** Open the form for the object with this ID, or for a new one. */
+export async function editObject(kind, id) {
+  const target = id ? path`acl/${kind}/${id}` : `acl/${kind}`;
+  async function readStored() {
+    const stored = await send("GET", target).catch((error) => {
+      if (!/not found|does not exist/i.test(error.message)) throw error;
+    });
+    if (!stored) throw new Error(`This ${kind} no longer exists, or your own token is no longer valid.`);
+    return stored;
+  }
+  const original = id && (await readStored());
+  const toFields = (draft) => ({
+    ...draft,
+    ExpirationTTL: draft.ExpirationTTL || undefined,
+    Rules: draft.Rules && restoreLineEnds(original?.Rules, draft.Rules),
+  });
+  async function prepare(fields) {
+    const stored = id && (await readStored());
+    const next = { ...stored, ...fields };
+    return { stored, next, write: () => send("PUT", target, next) };
+  }
+  openForm({
+    title: `${id ? "Edit" : "New"} ${kind}`,
+    noun: kind,
+    original,
+    draft: original ?? {},
+    Fields: FIELDS[kind],
+    toFields,
+    prepare,
+    describe,
+    onSaved: (token) => kind === "token" && !id && openDialog(Secret, { token }),
+  });
+}
