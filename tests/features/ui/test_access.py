@@ -1,6 +1,7 @@
 """Login, missing permissions, and the page Access."""
 
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
@@ -81,12 +82,18 @@ def test_policy_and_token_are_created_edited_and_deleted(tab: Tab, protected: Ag
     tab.confirm("Save")
     tab.press("g", "a")
     tab.activate("New token")
-    tab.press(*"aaa", "Tab", *"audit", "Enter")
+    tab.fill("Description", "aaa")
+    tab.activate("Add policy")
+    tab.press(*"aud")
+    expect(tab.dialog.get_by_role("option")).to_have_text(["audit"])
+    tab.press("ArrowDown", "Enter", "Enter")
     target = f"/v1/operator/raft/configuration?token={tab.dialog.locator('pre').inner_text()}"
     tab.confirm("Close")
     expect(tab.names).to_contain_text(["aaa"])
     tab.press("f", *"audit", "ArrowDown", "Enter", "e")
     tab.fill("Description", "auditor")
+    tab.activate("Review")
+    tab.expect_text("Saving makes these changes")
     tab.confirm("Save")
     expect(tab.names).to_have_text(["auditor"])
     assert protected.status_of("GET", target)[0] == 200
@@ -94,3 +101,69 @@ def test_policy_and_token_are_created_edited_and_deleted(tab: Tab, protected: Ag
     tab.press("Delete")
     tab.confirm("Delete token")
     assert protected.status_of("GET", target)[0] == 403
+
+
+def add_name(tab: Tab, noun: str, name: str) -> None:
+    tab.button(f"Add {noun}").click()
+    expect(tab.dialog.locator("[role=combobox]:focus")).to_have_value("")
+    tab.write(name)
+    tab.page.locator(":focus").blur()
+
+
+def test_token_gets_identities_and_expiry_with_hint_for_unknown_name(tab: Tab, protected: Agent) -> None:
+    protected.http("PUT", f"/v1/acl/role?token={_ROOT}", {"Name": "deployers"})
+    tab.open(protected, "dc1/acls/tokens")
+    log_in(tab, _ROOT)
+    tab.activate("New token")
+    add_name(tab, "role", "deployers")
+    add_name(tab, "service identity", "paymetns")
+    tab.expect_text("paymetns: no such service. Did you mean payments?")
+    tab.check_accessibility()
+    tab.button("payments").click()
+    add_name(tab, "datacenter", "dc1")
+    add_name(tab, "node identity", "not-yet-there")
+    tab.expect_text("not-yet-there: no such node.")
+    tab.button("Add templated policy").click()
+    tab.dialog.get_by_label("Template", exact=True).select_option("builtin/dns")
+    tab.dialog.get_by_label("Expires after").fill("1h30m")
+    tab.page.set_viewport_size({"width": 320, "height": 640})
+    assert tab.dialog.evaluate("dialog => dialog.scrollWidth <= dialog.clientWidth")
+    tab.button("Save").click()
+    token = protected.http("GET", f"/v1/acl/token/self?token={tab.dialog.locator('pre').inner_text()}")
+    assert token["Roles"][0]["Name"] == "deployers"
+    assert token["ServiceIdentities"] == [{"ServiceName": "payments", "Datacenters": ["dc1"]}]
+    assert token["NodeIdentities"] == [{"NodeName": "not-yet-there", "Datacenter": "dc1"}]
+    assert token["TemplatedPolicies"] == [{"TemplateName": "builtin/dns"}]
+    assert datetime.fromisoformat(token["ExpirationTime"]) - datetime.fromisoformat(token["CreateTime"]) == timedelta(minutes=90)
+
+
+def test_edit_shows_and_retains_concurrent_changes(tab: Tab, protected: Agent) -> None:
+    fields = {"Name": "ports", "Rules": '# One\r\nacl = "read"\r\n'}
+    policy = protected.http("PUT", f"/v1/acl/policy?token={_ROOT}", fields)
+    target = f"/v1/acl/policy/{policy['ID']}?token={_ROOT}"
+    tab.open(protected, f"dc1/acls/policies/{policy['ID']}")
+    log_in(tab, _ROOT)
+    tab.activate("Edit")
+    tab.fill("Rules", '# Two\nacl = "read"\n')
+    tab.activate("Review")
+    expect(tab.dialog.locator(".added")).to_contain_text(["# Two"])
+    protected.http("PUT", target, fields | {"Datacenters": ["dc2"]})
+    tab.activate("Save")
+    tab.expect_text("another client has changed this policy", "Valid in: dc2")
+    expect(tab.button("Continue editing")).to_be_focused()
+    assert protected.http("GET", target)["Rules"] == fields["Rules"]
+    tab.check_accessibility()
+    tab.confirm("Replace")
+    stored = protected.http("GET", target)
+    assert (stored["Rules"], stored["Datacenters"]) == ('# Two\r\nacl = "read"\r\n', ["dc2"])
+
+
+def test_name_that_token_may_not_read_gets_no_hint(tab: Tab, protected: Agent) -> None:
+    secret = create_token(protected, "narrow", 'acl = "write" service_prefix "shop" { policy = "read" }')
+    tab.open(protected, "dc1/acls/roles")
+    log_in(tab, secret)
+    tab.activate("New role")
+    with tab.page.expect_response(lambda response: "payments" in (response.request.post_data or "")):
+        add_name(tab, "service identity", "payments")
+    add_name(tab, "service identity", "shop")
+    expect(tab.dialog.locator(".remark")).to_have_text(["", "shop: no such service."])
