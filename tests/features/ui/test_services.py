@@ -1,4 +1,4 @@
-"""Live updates and actions on services, sessions and intentions."""
+"""Live updates and actions on services and sessions."""
 
 from pathlib import Path
 
@@ -92,20 +92,6 @@ def test_session_can_be_destroyed(tab: Tab, agent: Agent) -> None:
     tab.expect_text("This releases 1 locked key.")
     tab.confirm("Destroy session")
     assert agent.http("GET", "/v1/session/list") == []
-
-
-def test_intention_can_be_created_changed_and_deleted(tab: Tab, agent: Agent) -> None:
-    tab.open(agent, "dc1/intentions")
-    tab.press("n", *"web", "Tab", *"db", "Enter")
-    tab.expect_text("web may connect to db")
-    expect(tab.dialog).to_have_count(0)
-    tab.activate("Edit")
-    tab.press("End")
-    tab.confirm("Save")
-    tab.expect_text("web may not connect to db")
-    tab.activate("Delete")
-    tab.confirm("Delete intention")
-    assert agent.http("GET", "/v1/connect/intentions") == []
 
 
 def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path) -> None:

@@ -1,21 +1,25 @@
 /** @file Intentions: which services may connect. */
 import { Actions } from "../../ui/static/components/actions.js";
-import { editIntention, IntentionList } from "./intention-list.js";
+import { createIntention, IntentionList } from "./intention-list.js";
 import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
 import { link, withParams } from "../../ui/static/core/router.js";
 
-const CREATE = { label: "New intention", shortcut: "n", kind: "main", run: () => editIntention() };
-
 export default function Intentions({ params }) {
   const access = params.get("access") ?? "";
   const filter = (params.get("filter") ?? "").toLowerCase();
+  const names = { SourceName: params.get("source") ?? "", DestinationName: params.get("destination") ?? "" };
+  const hasNames = (intention) => Object.entries(names).every(([side, name]) => !name || intention[side] === name);
+  const scope = [names.SourceName && `from ${names.SourceName}`, names.DestinationName && `to ${names.DestinationName}`];
+  const create = { label: "New intention", shortcut: "n", kind: "main", run: () => createIntention(names) };
+  const scopeNotice = html`
+    ${" "}The list has only those ${scope.join(" ")}. <a href=${withParams({ source: "", destination: "" })}>Show all</a>`;
   const matches = ({ SourceName, DestinationName }) => `${SourceName} ${DestinationName}`.toLowerCase().includes(filter);
 
   function renderPage(intentions) {
-    const select = (action) => intentions.filter((intention) => !action || intention.Action === action);
+    const select = (action) => intentions.filter(hasNames).filter((intention) => !action || intention.Action === action);
     const tabs = Object.entries({ "": "All", allow: "Allow", deny: "Deny" }).map(([id, label]) => ({
       id,
       label,
@@ -26,8 +30,8 @@ export default function Intentions({ params }) {
       : "No intention decides";
     return html`
       <${Headline} title="Intentions" text="${subject} which services may connect."
-        actions=${html`<${Actions} actions=${[CREATE]} needs=${[]} />`}>
-        The first one that matches applies. Without a match, the default policy does.
+        actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}>
+        The first one that matches applies. Without a match, the default policy does.${scope.some(Boolean) && scopeNotice}
       <//>
       <${Tabs} tabs=${[...tabs, { id: "config", label: "Configuration" }]} current=${access}
         href=${(id) => (id === "config" ? link(id) : withParams({ access: id }))}>

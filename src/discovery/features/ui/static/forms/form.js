@@ -1,5 +1,6 @@
 /** @file Dialog that creates or edits an object. It shows what a write replaces, and notices the writes of other clients. */
 import { closeDialog, Dialog, notify, openDialog } from "../components/dialog.js";
+import { runAction } from "../core/action.js";
 import { html, useLayoutEffect, useRef, useState } from "../core/html.js";
 import { compareTexts } from "../keys/diff.js";
 import { Lines } from "../keys/lines.js";
@@ -53,6 +54,7 @@ function FormDialog({ title, noun, original, draft: initial, Fields, toFields, p
   useLayoutEffect(() => {
     element.current.querySelector(review ? `.buttons ${isDangerous ? ".back" : ".main"}` : "input, select").focus();
   }, [review]);
+  useLayoutEffect(() => void (error && element.current.lastElementChild.scrollIntoView({ block: "nearest" })), [error]);
   const toText = (object) => (object ? describe(object).join("\n") : "");
 
   function listChanges() {
@@ -64,7 +66,9 @@ function FormDialog({ title, noun, original, draft: initial, Fields, toFields, p
     const { stored, next, write, remark } = await prepare(listChanges());
     if (!isOpen.current) return;
     const [seen, before, after] = [review?.before ?? toText(original), toText(stored), toText(next)];
-    const isReviewed = review ? before === seen && after === review.after && remark === review.remark : !seen && !before && !remark;
+    const isReviewed = review
+      ? before === seen && after === review.after && remark === review.remark
+      : !seen && !before && !remark;
     if (!isReviewed) {
       setReview({ seen, before, after, remark, hasConflict: Boolean(review || original) && seen !== before });
       return;
@@ -79,7 +83,7 @@ function FormDialog({ title, noun, original, draft: initial, Fields, toFields, p
     if (isRunning) return;
     setError(undefined);
     setRunning(true);
-    await advance().catch((failure) => (isOpen.current ? setError(failure) : notify(`Not saved: ${failure.message}`)));
+    await runAction(advance).catch((failure) => (isOpen.current ? setError(failure) : notify(failure.message)));
     setRunning(false);
   }
   function goBack() {

@@ -1,0 +1,72 @@
+/**
+ * @file Writes of intentions. `connect/intentions/exact` changes a single one. Only the `service-intentions` entry of the
+ * destination can express a remote source, a name with a slash, and the metadata of intentions without an ID, which they share.
+ */
+import { path, request, send } from "../../ui/static/core/api.js";
+import { count } from "../../ui/static/core/format.js";
+
+const isSameName = (a, b) => a.toLowerCase() === b.toLowerCase();
+const toSourceName = ({ SourceName, SourcePeer, SourceSamenessGroup }) => ({
+  Name: SourceName,
+  Peer: SourcePeer,
+  SamenessGroup: SourceSamenessGroup,
+});
+const isSameSource = (a, b) => isSameName(a.Name, b.Name) && a.Peer === b.Peer && a.SamenessGroup === b.SamenessGroup;
+const exactTarget = ({ SourceName, DestinationName }) =>
+  path`connect/intentions/exact?source=${SourceName}&destination=${DestinationName}`;
+
+export const listMeta = (meta) =>
+  Object.entries(meta ?? {})
+    .map(([key, value]) => `${key} = ${value}`)
+    .sort();
+
+export const needsEntry = ({ SourceName, DestinationName, SourcePeer, SourceSamenessGroup }) =>
+  Boolean(SourcePeer || SourceSamenessGroup) || (SourceName + DestinationName).includes("/");
+
+/** Replace the source of `intention` in its entry by `sources`, unless another client writes the entry at the same time. */
+async function writeEntry(intention, sources, fields = {}, exists = true) {
+  const name = intention.DestinationName;
+  const target = path`config/service-intentions/${name}`;
+  const entry = exists ? await send("GET", target) : { Kind: "service-intentions", Name: name, Sources: [], ModifyIndex: 0 };
+  const others = entry.Sources.filter((source) => !isSameSource(source, toSourceName(intention)));
+  const body = { ...entry, ...fields, Sources: [...others, ...sources] };
+  const params = { cas: entry.ModifyIndex };
+  const { data } = await (body.Sources.length
+    ? request("PUT", "config", { body, params })
+    : request("DELETE", target, { params }));
+  if (!data) throw new Error(`The intentions of ${name} have changed meanwhile. Try again, in the primary datacenter.`);
+}
+
+export const removeIntention = (intention) =>
+  needsEntry(intention) ? writeEntry(intention, []) : send("DELETE", exactTarget(intention));
+
+/**
+ * Read the intention with the names of `base`, and apply `fields` to it.
+ * @param {any} base Intention that the user edits, or only the names for a new one.
+ * @returns {Promise<import("../../ui/static/forms/form.js").Change>}
+ */
+export async function prepareIntention(base, fields, isNew) {
+  const all = await send("GET", "connect/intentions");
+  const siblings = all.filter((other) => isSameName(other.DestinationName, base.DestinationName));
+  const stored = siblings.find((other) => isSameSource(toSourceName(other), toSourceName(base)));
+  const next = { ...(stored ?? base), ...fields };
+  // An intention loses its ID when it gets HTTP rules.
+  const sharesMeta = !stored?.ID || Boolean(next.Permissions);
+  const sharedMeta = siblings.find((other) => !other.ID)?.Meta;
+  if (sharesMeta && (isNew || !stored || stored.ID)) next.Meta = { ...sharedMeta, ...next.Meta };
+  const changesSharedMeta = sharesMeta && listMeta(next.Meta).join("\n") !== listMeta(sharedMeta).join("\n");
+  if (!changesSharedMeta && !needsEntry(next)) return { stored, next, write: () => send("PUT", exactTarget(next), next) };
+
+  const { Action, Permissions, Description, Meta = {} } = next;
+  const source = { ...toSourceName(next), Action, Permissions, Description };
+  const others = siblings.filter((other) => other !== stored);
+  const subject = `${count(others.length, "other intention")} for ${next.DestinationName}`;
+  const remarks = [
+    changesSharedMeta &&
+      others.length &&
+      `This also becomes the metadata of ${subject}, which is now: ${listMeta(sharedMeta).join(", ") || "none"}.`,
+    siblings.some((other) => other.ID) && `The intentions for ${next.DestinationName} lose their IDs.`,
+  ];
+  const write = () => writeEntry(next, [source], { Meta }, siblings.length > 0);
+  return { stored, next, write, remark: remarks.filter(Boolean).join(" ") };
+}

@@ -1,0 +1,92 @@
+"""The form for intentions."""
+
+from typing import Any
+
+from playwright.sync_api import expect
+
+from tests.cluster.agents import Agent
+
+from .browser import Tab
+from .example import instance, register
+
+
+def write_entry(agent: Agent, name: str, *sources: dict[str, Any]) -> None:
+    agent.http("PUT", "/v1/config", {"Kind": "service-intentions", "Name": name, "Sources": sources})
+
+
+def read_entry(agent: Agent, name: str) -> dict[str, Any]:
+    return agent.http("GET", f"/v1/config/service-intentions/{name}")
+
+
+def test_intention_can_be_created_changed_and_deleted(tab: Tab, agent: Agent) -> None:
+    register(agent, instance("invoices"))
+    tab.open(agent, "dc1/intentions?source=*&destination=invoices")
+    tab.press("n")
+    expect(tab.dialog.get_by_label("Source service, or *")).to_have_value("*")
+    tab.fill("Destination service, or *", "invioces")
+    tab.expect_text("invioces: no such service. Did you mean invoices?")
+    tab.write("invoi")
+    expect(tab.dialog.get_by_role("listbox").get_by_role("option")).to_have_text(["invoices"])
+    tab.press("ArrowDown")
+    tab.check_accessibility()
+    tab.press("Enter", "Enter")
+    expect(tab.names).to_have_text(["All services may connect to invoices"])
+    expect(tab.dialog).to_have_count(0)
+    tab.activate("Edit")
+    expect(tab.dialog.get_by_label("Connections")).to_be_focused()
+    tab.press("End")
+    tab.expect_text("The protocol of invoices is tcp")
+    tab.press("ArrowUp")
+    tab.activate("Review")
+    tab.confirm("Save")
+    tab.expect_text("All services may not connect to invoices")
+    tab.activate("Delete")
+    tab.confirm("Delete intention")
+    assert agent.status_of("GET", "/v1/config/service-intentions/invoices")[0] == 404
+
+
+def test_http_rules_are_edited_and_shown_before_their_replacement(tab: Tab, agent: Agent) -> None:
+    agent.http("PUT", "/v1/config", {"Kind": "jwt-provider", "Name": "login", "JSONWebKeySet": {"Local": {"JWKS": "e30="}}})
+    agent.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "receipts", "Protocol": "http"})
+    headers = [{"Name": "x-debug", "Present": True, "Invert": True}, {"Name": "host", "Suffix": ".eu", "IgnoreCase": True}]
+    public = {"Action": "allow", "HTTP": {"PathPrefix": "/public", "Header": headers}, "JWT": {"Providers": [{"Name": "login"}]}}
+    write_entry(agent, "receipts", {"Name": "till", "Permissions": [public]})
+    tab.open(agent, "dc1/intentions?source=till&destination=receipts")
+    tab.activate("Edit")
+    tab.button("Add rule").click()
+    added = tab.dialog.get_by_role("group", name="rule 2", exact=True)
+    added.get_by_label("Action").select_option("deny")
+    added.get_by_label("Kind of path").select_option("PathRegex")
+    added.get_by_label("Path", exact=True).fill(".*/admin")
+    added.get_by_label("POST").check()
+    tab.button("Move rule 2 up").click()
+    expect(tab.button("Move rule 1 up")).to_be_focused()
+    tab.check_accessibility()
+    tab.button("Review").click()
+    tab.confirm("Save")
+    admin = {"Action": "deny", "HTTP": {"PathRegex": ".*/admin", "Methods": ["POST"]}}
+    assert read_entry(agent, "receipts")["Sources"][0]["Permissions"] == [admin, public]
+    tab.button("New intention").click()
+    tab.expect_text("till: no such service.", "receipts: no such service.")
+    tab.press("Enter")
+    tab.expect_text("This intention already exists.")
+    expect(tab.dialog.locator(".deleted")).to_contain_text(["deny if path matches .*/admin", "allow if path starts with /public"])
+    assert read_entry(agent, "receipts")["Sources"][0]["Permissions"] == [admin, public]
+    tab.confirm("Replace")
+    assert read_entry(agent, "receipts")["Sources"][0]["Action"] == "allow"
+
+
+def test_edit_of_remote_source_and_metadata_leaves_local_source(tab: Tab, agent: Agent) -> None:
+    write_entry(agent, "stock", {"Name": "till", "Action": "deny"}, {"Name": "till", "Peer": "east", "Action": "deny"})
+    tab.open(agent, "dc1/intentions?destination=stock")
+    tab.rows.filter(has_text="till of peer east").get_by_role("button", name="Edit").click()
+    tab.dialog.get_by_label("Connections").select_option("allow")
+    tab.button("Add metadata").click()
+    tab.fill("Key", "owner")
+    tab.fill("Value", "<ops>")
+    tab.button("Review").click()
+    tab.expect_text("This also becomes the metadata of 1 other intention for stock")
+    tab.confirm("Save")
+    entry = read_entry(agent, "stock")
+    assert {source.get("Peer"): source["Action"] for source in entry["Sources"]} == {None: "deny", "east": "allow"}
+    assert entry["Meta"] == {"owner": "<ops>"}
