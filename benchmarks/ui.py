@@ -84,7 +84,7 @@ OURS: Final = System(
     ".row.service b.critical",
     {
         "internal/ui/service-health?stale&wait=10s&index={index}&since={index}": 0.1,
-        "internal/ui/changes?limit=50&stale&wait=10s&index={index}": 0.1,
+        "internal/ui/changes?fold&limit=30&stale&wait=10s&index={index}": 0.1,
         "status/leader": 2.0,
     },
 )

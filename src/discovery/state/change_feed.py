@@ -4,10 +4,11 @@ The feed records which items changed, not their content. A client gets the curre
 last change. If the feed no longer has all changes that a client missed, the result is marked as incomplete.
 
 The latest transitions of the catalog are stored separately with their content, so that frequent changes do not displace them.
+Changes of health are also stored by check, so that neither registrations nor a flapping check displace them.
 """
 
 from bisect import bisect_right
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, product, takewhile
 from typing import Any, Final
@@ -16,7 +17,7 @@ import msgspec
 
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
-from discovery.model.records import HealthCheck, Node, NodeService
+from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.requests import Change, ChangesRequest
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
@@ -30,6 +31,8 @@ CAPACITY: Final = 16_384
 """Number of changes in the feed."""
 BATCH_SIZE: Final = 1_000
 """Approximate number of changes in one response. The changes of one command are never split."""
+MAX_CHANGED_CHECKS: Final = 2_048
+MAX_CHANGES_PER_CHECK: Final = 8
 
 _MAX_TRANSITIONS: Final = 8_192
 _STEP_MASK: Final = 0x3FF
@@ -72,6 +75,13 @@ class Transition(msgspec.Struct, frozen=True, gc=False):
     new: _Row
 
 
+class HealthChanges(msgspec.Struct, frozen=True, gc=False):
+    """Latest changes of the status of one check, newest first. `owner` is the node or the instance that has the check."""
+
+    owner: Node | NodeService
+    transitions: tuple[Transition, ...]
+
+
 _KeyRecord = tuple[int, str]
 """State index and key. This is the most frequent kind of change, so it uses the smallest type."""
 
@@ -91,6 +101,8 @@ class ChangeFeed:
         self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
         self._complete_after = self._transitions_after = self.started_at = index
         self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
+        self.health: OrderedDict[Key, HealthChanges] = OrderedDict()
+        """Changes by check. The last one has changed last."""
         self.time = ""
         """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
@@ -102,6 +114,7 @@ class ChangeFeed:
         """Drop all changes, because the state was replaced."""
         self._records.clear()
         self.transitions.clear()
+        self.health.clear()
         self._key_times.clear()
         self._transfers.clear()
         self._complete_after = self._transitions_after = self.started_at = index
@@ -146,19 +159,34 @@ class ChangeFeed:
                 if node and (old or new):
                     self._add_transition(Transition(index, time, node.node, old, new))
             elif table is catalog.checks:
-                self._add_check(index, time, key, old, table.rows.get(key))
+                self._add_check(index, time, key, old, catalog)
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
                 if old or node:
                     self._add_transition(Transition(index, time, (node or old).node, old, node))
 
-    def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
+    def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog) -> None:
+        new = catalog.checks.rows.get(key)
         first, last = old or new, new or old
         service_ids = (first.service_id, last.service_id) if first and last else ()
         self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, new), service_ids))
-        if last and _summarize(old) != _summarize(new):
-            self._add_transition(Transition(index, time, last.node, old, new))
+        if not last or _summarize(old) == _summarize(new):
+            return
+        transition = Transition(index, time, last.node, old, new)
+        self._add_transition(transition)
+        if changes_status(transition):
+            instance_key = (key[0], fold(last.service_id))
+            owner = catalog.services.rows.get(instance_key) if last.service_id else catalog.nodes.rows.get(key[0])
+            # A check that comes or goes with its owner is a part of that registration.
+            if owner is not None and (old is not None or owner.create_index != index):
+                self._add_health_change(key, owner, transition)
+
+    def _add_health_change(self, key: Key, owner: Node | NodeService, transition: Transition) -> None:
+        earlier = self.health.pop(key).transitions if key in self.health else ()
+        self.health[key] = HealthChanges(owner, (transition, *earlier)[:MAX_CHANGES_PER_CHECK])
+        if len(self.health) > MAX_CHANGED_CHECKS:
+            self.health.popitem(last=False)
 
     def _add_transition(self, transition: Transition) -> None:
         if len(self.transitions) == self.transitions.maxlen:
@@ -226,10 +254,20 @@ class ChangeFeed:
         count = len(self._records) - bisect_right(self._records, index, key=_index)
         return list(islice(reversed(self._records), count))
 
+    def list_key_times(self) -> list[tuple[int, str]]:
+        """Return the times at which keys changed, oldest first, each with the index of its first change."""
+        return list(self._key_times)
+
     def find_key_time(self, index: int) -> str:
         """Return the time of a key's change, or an empty text."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
+
+
+def changes_status(transition: Transition) -> bool:
+    """Return whether a check has a different status than before. One that does not exist counts as passing."""
+    before, after = (row.status if isinstance(row, HealthCheck) else PASSING for row in (transition.old, transition.new))
+    return before != after
 
 
 def _summarize(check: HealthCheck | None) -> tuple[str, str, str] | None:

@@ -98,12 +98,14 @@ def _build_rows_request(context: RequestContext) -> ui.HealthRowsRequest:
 
 @documented(
     "Lists the latest changes with their times and former states.",
-    params=(*READ, "since", "limit", "kind", "prefix", "node", "service"),
+    params=(*READ, "since", "limit", "kind", "prefix", "node", "service", "fold"),
     reply=RecentChangeList,
 )
 async def list_changes(context: RequestContext) -> Reply:
     since, limit = _parse_number(context, "since", 0), _parse_limit(context)
-    request = ui.RecentChangesRequest(since=since, limit=limit, **parse_change_filters(context), **context.query_options())
+    filters = parse_change_filters(context)
+    fold_below = filters["key_prefix"] if "fold" in context.params else None
+    request = ui.RecentChangesRequest(since=since, limit=limit, fold_below=fold_below, **filters, **context.query_options())
     reply = await context.call(INTERNAL_RECENT_CHANGES, request)
     return await context.query_reply(RecentChangeList(reply.index, reply.changes, reply.unavailable or None), reply)
 

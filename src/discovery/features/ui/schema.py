@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from discovery.model.capabilities import Capability
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
-from discovery.model.records import Record
+from discovery.model.records import PASSING, Record
 from discovery.model.requests import ChangesRequest, QueryMeta, QueryOptions
 
 MAX_RESULTS = 1000
@@ -72,15 +72,36 @@ class RecentChangesRequest(ChangesRequest, frozen=True, kw_only=True):
     """Query for the latest changes after the index `since`.
 
     `is_part`: the Raft groups with keys under `key_prefix` shall reply, each with its own changes only.
+    `fold_below`: bursts shall be folded, those of keys by their first folder below this prefix. None: nothing is folded.
     """
 
     since: int = 0
     limit: int = MAX_RESULTS
     is_part: bool = False
+    fold_below: str | None = None
+
+
+class Burst(Record, frozen=True, kw_only=True):
+    """Similar changes that began at `since`, of which `changes` has the newest.
+
+    `count` is the number of keys, nodes or instances; for flapping checks that of their changes. `is_partial`: there may have
+    been more than the server remembers. `prefix` is the folder that has all keys, and `services` the number of different services.
+    """
+
+    count: int
+    since: str = ""
+    prefix: str = ""
+    services: int = 0
+    is_flapping: bool = False
+    is_partial: bool = False
+    changes: "list[RecentChange]" = always(new_list)
 
 
 class RecentChange(Record, frozen=True, kw_only=True):
-    """Change of a key, node, service or check. `action` is `created`, `modified` or `deleted`. `name` is that of the check."""
+    """Change of a key, node, service or check. `action` is `created`, `modified` or `deleted`. `name` is that of the check.
+
+    In a folded list, a change with `burst` stands for several, and that of a sidecar has its service's name in `sidecar_of`.
+    """
 
     index: int
     time: str = ""
@@ -95,6 +116,8 @@ class RecentChange(Record, frozen=True, kw_only=True):
     status: str = ""
     previous_status: str = ""
     output: str = ""
+    sidecar_of: str = ""
+    burst: Burst | None = None
 
 
 class RecentChanges(QueryMeta, frozen=True, kw_only=True):
@@ -108,7 +131,18 @@ def merge_recent_changes(request: RecentChangesRequest, replies: list[RecentChan
     """Return the latest changes of several Raft groups by their times, with the index of the first group."""
     changes = heapq.merge(*(reply.changes for reply in replies), key=lambda change: change.time, reverse=True)
     unavailable = [prefix for reply in replies for prefix in reply.unavailable]
-    return replace(replies[0], changes=list(changes)[: min(request.limit, MAX_RESULTS)], unavailable=unavailable)
+    return replace(replies[0], changes=limit_changes(request, list(changes)), unavailable=unavailable)
+
+
+def limit_changes(request: RecentChangesRequest, changes: list[RecentChange]) -> list[RecentChange]:
+    """Return the first changes. In a folded list, those of health have a limit of their own, and recoveries are dropped first."""
+    limit = min(request.limit, MAX_RESULTS)
+    if request.fold_below is None:
+        return changes[:limit]
+    health = [position for position, change in enumerate(changes) if change.kind == "check"]
+    others = [position for position, change in enumerate(changes) if change.kind != "check"]
+    health.sort(key=lambda position: changes[position].status in ("", PASSING))
+    return [changes[position] for position in sorted(health[:limit] + others[:limit])]
 
 
 class KeySearchRequest(QueryOptions, frozen=True, kw_only=True):

@@ -49,6 +49,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "id": _parameter(_TEXT, "ID of the server."),
     "index": _parameter(_UINT64, "Index that the client knows. The request waits for a higher one."),
     "key": _parameter(_TEXT, "Name of a key."),
+    "fold": _flag("Return one change for each burst of similar changes."),
     "keys": _flag("Return only the names of the keys below this one."),
     "kind": _parameter(_TEXT_LIST, "Kinds of changes to return: key, node, service, check."),
     "leader": _flag("Let the leader reply. This is the default, unless `discovery_max_stale` is configured."),

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -21,6 +21,7 @@ from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
 
+from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
 from .recent_changes import includes_keys, list_changes
 
@@ -32,8 +33,18 @@ _MAX_SHARED_REPLIES: Final = 64
 _RANGE_POLL_NS: Final = 2 * 10**9
 """Longest wait of a query for recent changes that includes ranges. Their changes do not wake it."""
 _RANGE_REPLY_SECONDS: Final = 3.0
+_REST_FACTOR: Final = 9
+_MAX_REST_SECONDS: Final = 1.0
+"""Folding reads all recent changes. So a query is repeated only after a multiple of its duration, at most after this time."""
 _CONTEXT_CHARACTERS: Final = 40
 """Length of an excerpt before and after the match."""
+
+
+class _SharedChanges(NamedTuple):
+    """Reply, and the monotonic time before which it is not computed again."""
+
+    reply: ui.RecentChanges
+    rests_until: float
 
 
 def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[HeldLocks]:
@@ -89,7 +100,7 @@ class UiReader:
         self._caches: dict[tuple[type[RowCache], str | None], RowCache] = {}
         """Caches by their type and the key of their authorizer. The last one was used last."""
         self._changes_lock = asyncio.Lock()
-        self._shared_changes: dict[tuple[object, ...], ui.RecentChanges] = {}
+        self._shared_changes: dict[tuple[object, ...], _SharedChanges] = {}
         """Latest replies by permissions and request. One change wakes all open pages, which need the same reply."""
 
     async def build_service_rows(self) -> None:
@@ -145,14 +156,20 @@ class UiReader:
         authorizer, index = await self._find_authorizer(request), self._store.index
         may_read = partial(_may_read, authorizer, self._key_access)
         filters = (request.since, request.limit, request.key_prefix, request.node, request.service, *request.kinds)
-        key = (authorizer and authorizer.key, *filters)
+        key = (authorizer and authorizer.key, request.fold_below, request.is_part, *filters)
+        read = list_changes if request.fold_below is None else fold_changes
+        if request.fold_below is not None and (shared := self._shared_changes.get(key)) and shared.reply.index < index:
+            await asyncio.sleep(shared.rests_until - time.monotonic())
         async with self._changes_lock:
-            reply = self._shared_changes.pop(key, None)
-            if reply is None or reply.index < index:
-                reply = await self._run(request, lambda: list_changes(self._store, request, may_read))
-            self._shared_changes[key] = reply
+            shared = self._shared_changes.pop(key, None)
+            if shared is None or shared.reply.index < index:
+                start = time.monotonic()
+                reply = await self._run(request, lambda: read(self._store, request, may_read))
+                end = time.monotonic()
+                shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
+            self._shared_changes[key] = shared
             _drop_oldest(self._shared_changes, _MAX_SHARED_REPLIES)
-        return self._build_reply(ui.RecentChanges, request, reply.index, changes=list(reply.changes))
+        return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=list(shared.reply.changes))
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
         async with self._searches.acquire():

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from discovery.acl import permissions
 from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import PASSING, HealthCheck, NodeService
-from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition
+from discovery.model.records import HealthCheck, NodeService
+from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition, changes_status
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 
@@ -36,11 +36,7 @@ def includes_keys(request: RecentChangesRequest) -> bool:
 
 
 def _is_notable(transition: Transition) -> bool:
-    """Return False for a check that has the same status as before. One that does not exist counts as passing."""
-    if not isinstance(transition.new or transition.old, HealthCheck):
-        return True
-    before, after = (row.status if isinstance(row, HealthCheck) else PASSING for row in (transition.old, transition.new))
-    return before != after
+    return not isinstance(transition.new or transition.old, HealthCheck) or changes_status(transition)
 
 
 def _select_keys(
@@ -56,29 +52,40 @@ def _select_keys(
             break
         seen.add(key)
         if may_read(permissions.KEY, key):
-            (entry,) = store.kv.rows.get_all([key])
-            action = _name_action(is_new=entry is not None and entry.create_index == index, exists=entry is not None)
-            changes.append(RecentChange(index=index, time=store.feed.find_key_time(index), kind=KEY, action=action, key=key))
+            changes.append(describe_key(store, index, key))
         yield
     return changes
+
+
+def describe_key(store: StateStore, index: int, key: str) -> RecentChange:
+    """Return the last change of a key, which has this index."""
+    (entry,) = store.kv.rows.get_all([key])
+    action = name_action(is_new=entry is not None and entry.create_index == index, exists=entry is not None)
+    return RecentChange(index=index, time=store.feed.find_key_time(index), kind=KEY, action=action, key=key)
 
 
 def _select_transitions(
     transitions: Iterable[Transition], request: RecentChangesRequest, may_read: MayRead, limit: int
 ) -> Steps[list[RecentChange]]:
     changes: list[RecentChange] = []
-    kinds, node, service = request.kinds or KINDS, fold(request.node), fold(request.service)
+    kinds = request.kinds or KINDS
     for transition in transitions:
         if len(changes) >= limit:
             break
-        name = _find_service_name(transition)
-        if (node and fold(transition.node) != node) or (service and fold(name) != service):
-            continue
-        is_visible = may_read(permissions.NODE, transition.node) and (not name or may_read(permissions.SERVICE, name))
-        if is_visible and (change := _describe(transition)).kind in kinds:
+        if is_selected(transition, request, may_read) and (change := describe_transition(transition)).kind in kinds:
             changes.append(change)
         yield
     return changes
+
+
+def is_selected(transition: Transition, request: RecentChangesRequest, may_read: MayRead) -> bool:
+    """Return whether the transition concerns the node and the service of the request, and the token may read it."""
+    name = _find_service_name(transition)
+    if (request.node and fold(transition.node) != fold(request.node)) or (
+        request.service and fold(name) != fold(request.service)
+    ):
+        return False
+    return may_read(permissions.NODE, transition.node) and (not name or may_read(permissions.SERVICE, name))
 
 
 def _find_service_name(transition: Transition) -> str:
@@ -86,9 +93,9 @@ def _find_service_name(transition: Transition) -> str:
     return row.service if isinstance(row, NodeService) else row.service_name if isinstance(row, HealthCheck) else ""
 
 
-def _describe(transition: Transition) -> RecentChange:
+def describe_transition(transition: Transition) -> RecentChange:
     old, new = transition.old, transition.new
-    action = _name_action(is_new=old is None, exists=new is not None)
+    action = name_action(is_new=old is None, exists=new is not None)
     change = RecentChange(index=transition.index, time=transition.time, kind=NODE, action=action, node=transition.node)
     row = new or old
     if isinstance(row, NodeService):
@@ -108,5 +115,5 @@ def _describe(transition: Transition) -> RecentChange:
     )
 
 
-def _name_action(*, is_new: bool, exists: bool) -> str:
+def name_action(*, is_new: bool, exists: bool) -> str:
     return "created" if is_new else "modified" if exists else "deleted"

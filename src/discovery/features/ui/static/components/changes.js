@@ -1,71 +1,125 @@
-/** @file List of the latest changes. */
+/** @file The latest changes: first those of health, then the others. The server folds each burst into one line. */
 import { useWatch } from "../core/api.js";
-import { clockTime, listNames, unique } from "../core/format.js";
+import { clockTime, count, listNames, number, unique } from "../core/format.js";
 import { AGENT_CHECK, PROBLEMS, shortReason, stateWords } from "../core/health.js";
-import { html } from "../core/html.js";
+import { html, useState } from "../core/html.js";
+import { keyLink, link } from "../core/router.js";
 import { Loaded } from "./page.js";
 
-const GROUP_MS = 10_000;
-/** Keys that the agents use for permanent deregistrations. */
-const MARKER_PREFIX = "_dismissed/";
+const MAX_LINES = 30;
+/** Lines of health that are shown at first, so that the other changes remain in view. */
+const FIRST_HEALTH_LINES = 8;
 const CATALOG_ACTIONS = { created: "registered", modified: "registered anew", deleted: "deregistered" };
+
+const serviceOf = (change) => change.SidecarOf ?? change.ServiceName;
+const isProblem = (change) => PROBLEMS.includes(change.Status);
+const describeProblem = (change) => `${stateWords(change.Status)}: ${shortReason(change)}`;
 
 function describeEvent(change) {
   const { Kind: kind, Action: action, Status: status, PreviousStatus: previous } = change;
   if (kind === "key") return action === "deleted" ? "deleted" : "written";
-  if (kind !== "check") return CATALOG_ACTIONS[action];
+  if (kind !== "check") return CATALOG_ACTIONS[action] + (status ? `, ${describeProblem(change)}` : "");
   if (action === "deleted") return previous === "maintenance" ? "maintenance ended" : `check “${change.Name}” removed`;
   if (change.CheckID === AGENT_CHECK) return status === "passing" ? "is back" : "failed: does not answer its peers";
-  return status === "passing" ? `passing, was ${previous}` : `${stateWords(status)}: ${shortReason(change)}`;
+  return status === "passing" ? `passing, was ${previous}` : describeProblem(change);
 }
 
-/** Remove what only accompanies a deregistration: its marker, and the removal of its checks. */
-function omitSideEffects(changes) {
-  const deletions = changes.filter((change) => change.Action === "deleted");
-  const indexes = new Set(deletions.filter((change) => change.Kind !== "check").map((change) => change.Index));
-  const checks = deletions.filter((change) => change.Kind === "check" && indexes.has(change.Index));
-  return changes.filter((change) => !checks.includes(change) && !change.Key?.startsWith(MARKER_PREFIX));
+/** Return subject, address and event of a single change. */
+function describeChange(change) {
+  const [service, event] = [serviceOf(change), describeEvent(change)];
+  if (change.Key) return { subject: `Key ${change.Key}`, href: keyLink(change.Key), event };
+  if (!service) return { subject: `Node ${change.Node}`, href: link("nodes", change.Node), event };
+  const subject = `${service} on ${change.Node}`;
+  return { subject, href: link("services", service), event: change.SidecarOf ? `sidecar ${event}` : event };
 }
 
-/** Combine consecutive changes that differ only in their node. */
-function groupChanges(changes) {
-  const groups = [];
-  for (const change of omitSideEffects(changes)) {
-    const subject = change.Key ? `Key ${change.Key}` : change.ServiceName ? `${change.ServiceName} on` : "Node";
-    const event = describeEvent(change);
-    const last = groups.at(-1);
-    const isSame =
-      last?.subject === subject && last.event === event && Date.parse(last.Time) - Date.parse(change.Time) < GROUP_MS;
-    if (isSame) last.nodes.unshift(change.Node);
-    else groups.push({ ...change, subject, event, nodes: [change.Node] });
+function nameBurst(change) {
+  const { Count: total, Prefix: prefix, Services: services, IsPartial: isPartial, IsFlapping: isFlapping } = change.Burst;
+  const [service, nodes] = [serviceOf(change), unique(change.Burst.Changes.map((each) => each.Node)).sort()];
+  const amount = (noun) => `${isPartial ? "At least " : ""}${count(total, noun)}`;
+  if (change.Key) return amount("key") + (prefix ? ` under ${prefix}` : "");
+  if (services > 1) return `${amount("instance")} of ${number(services)} services`;
+  if (!isFlapping && (total > 2 || total > nodes.length)) return service ? `${amount("instance")} of ${service}` : amount("node");
+  return `${service ? `${service} on` : nodes.length > 1 ? "Nodes" : "Node"} ${listNames(nodes, 2)}`;
+}
+
+function describeBurst(change) {
+  const { Count: total, Since: since, IsPartial: isPartial, IsFlapping: isFlapping, Changes: changes } = change.Burst;
+  if (isFlapping) {
+    const period = `${isPartial ? "at least " : ""}${count(total, "change")}${since ? ` since ${clockTime(since)}` : ""}`;
+    return `flapping, ${period}; last: ${describeChange(change).event}`;
   }
-  return groups;
+  if (change.Kind === "key" || change.Kind === "check") return describeChange(change).event;
+  const failing = changes.filter(isProblem).length;
+  return CATALOG_ACTIONS[change.Action] + (failing ? `, ${failing < changes.length ? "some " : ""}not passing` : "");
 }
 
-function nameSubject(subject, nodes) {
-  if (subject === "Node") return `${nodes.length > 1 ? "Nodes" : "Node"} ${listNames(nodes)}`;
-  return `${subject} ${nodes.length > 2 ? `${nodes.length} nodes` : nodes.join(", ")}`;
-}
+const Time = ({ time }) => html`<time class="quiet">${time && clockTime(time)}</time>`;
 
-const renderGroup = ({ Time, Status, Action, subject, nodes, event }) => html`
-  <li>
-    <time class="quiet">${Time && clockTime(Time)}</time>
-    <div>
-      <div class=${Action !== "deleted" && PROBLEMS.includes(Status) ? Status : ""}>
-        ${nameSubject(subject, unique(nodes))}
+function Change({ change }) {
+  const { subject, href, event } = describeChange(change);
+  const state = isProblem(change) ? change.Status : "";
+  const isRemoved = change.Action === "deleted" && (change.Kind === "node" || change.Kind === "service");
+  return html`
+    <li>
+      <${Time} time=${change.Time} />
+      <div>
+        ${isRemoved ? subject : html`<a class=${state} href=${href}>${subject}</a>`}
+        <div class="quiet clamp">${event}</div>
       </div>
-      <div class="quiet clamp">${event}</div>
-    </div>
-  </li>`;
+    </li>`;
+}
+
+/** Line of a burst. While it is open, its list stays as it is, so that rows do not move under the pointer. */
+function Burst({ change }) {
+  const [opened, setOpened] = useState(null);
+  const state = change.Kind === "check" && isProblem(change) ? change.Status : change.Burst.IsFlapping ? "warning" : "";
+  const isShortened = opened && opened.Count > opened.Changes.length;
+  return html`
+    <li>
+      <${Time} time=${change.Time} />
+      <button aria-expanded=${Boolean(opened)} onClick=${() => setOpened(opened ? null : change.Burst)}>
+        <span class="subject ${state}">${nameBurst(change)}</span>${" "}
+        <span class="quiet clamp">${describeBurst(change)}</span>
+      </button>
+      ${opened && html`<ol>${opened.Changes.map((each) => html`<${Change} change=${each} />`)}</ol>`}
+      ${isShortened && html`<p class="quiet">These are the last ${opened.Changes.length} changes.</p>`}
+    </li>`;
+}
+
+/** Return the lines with keys that stay the same while a burst grows, so that it stays open. */
+function renderLines(changes) {
+  const occurrences = new Map();
+  function renderLine(change) {
+    const { Kind: kind, Burst: burst } = change;
+    if (!burst) return html`<${Change} change=${change} />`;
+    const topic = kind === "check" ? [serviceOf(change), burst.IsFlapping ?? change.Status] : [change.Action === "deleted"];
+    const name = JSON.stringify([kind, burst.Prefix, ...topic]);
+    occurrences.set(name, (occurrences.get(name) ?? 0) + 1);
+    return html`<${Burst} key=${name + occurrences.get(name)} change=${change} />`;
+  }
+  // Occurrences are counted from the oldest, because new lines appear at the top.
+  return html`<ol class="changes">${changes.toReversed().map(renderLine).reverse()}</ol>`;
+}
+
+function Sections({ changes }) {
+  const [showsAll, setShowsAll] = useState(false);
+  const { health = [], others = [] } = Object.groupBy(changes, (change) => (change.Kind === "check" ? "health" : "others"));
+  if (!health.length) return others.length ? renderLines(others) : html`<p class="quiet">There are no recent changes.</p>`;
+  const shown = health.filter((change, position) => showsAll || position < FIRST_HEALTH_LINES || isProblem(change));
+  const more = html`<button class="link" onClick=${() => setShowsAll(true)}>Show ${health.length - shown.length} more</button>`;
+  return html`
+    <h3 class="changes-title">Health</h3>
+    ${renderLines(shown)}${shown.length < health.length && more}
+    ${others.length > 0 && html`<h3 class="changes-title">Other changes</h3>${renderLines(others)}`}`;
+}
 
 /** `filter` has query parameters such as `service=web`. */
 export function Changes({ filter = "" }) {
-  const query = useWatch(`internal/ui/changes?limit=50&${filter}`, { isSecondary: true });
+  const query = useWatch(`internal/ui/changes?fold&limit=${MAX_LINES}&${filter}`, { isSecondary: true });
   const renderChanges = ({ Changes: changes, UnavailablePrefixes: missing }) => [
     missing && html`<p class="warning">Changes under ${listNames(missing)} are missing: a range does not reply.</p>`,
-    changes?.length
-      ? html`<ol class="changes">${groupChanges(changes).map(renderGroup)}</ol>`
-      : html`<p class="quiet">There are no recent changes.</p>`,
+    html`<${Sections} changes=${changes ?? []} />`,
   ];
   // The page already reports a lost connection.
   return html`<${Loaded} query=${query.error?.status === 0 ? { data: query.data } : query} isPart>${renderChanges}<//>`;
