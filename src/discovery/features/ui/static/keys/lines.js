@@ -15,11 +15,12 @@ export function KeyHeader({ name, children }) {
     </header>`;
 }
 
-function renderLine({ label, kind, text }) {
+function renderLine({ label, kind, text, remark }) {
   const property = /^\s*"[^"]*"(?=:)/.exec(text)?.[0] ?? "";
+  const note = remark && html`<kbd>${remark}</kbd>`;
   return html`
     <div class=${kind} data-label=${label}>
-      <span>${property && html`<span class="property">${property}</span>`}${text.slice(property.length)}</span>
+      <span>${property && html`<span class="property">${property}</span>`}${text.slice(property.length)}${note}</span>
     </div>`;
 }
 

@@ -1,4 +1,5 @@
 /** @file Conversion of values to lines of text. */
+import { compareTexts, LINE_END } from "./diff.js";
 
 const HEX_LINE_BYTES = 16;
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
@@ -57,6 +58,12 @@ export function describeValue(base64) {
   const text = decodeText(bytes);
   if (text === undefined) return { size: bytes.length, format: "binary", lines: listHexLines(bytes) };
   const format = isJson(text) ? "JSON" : "text";
-  const lines = (format === "JSON" ? formatJson(text) : text).split(/\r?\n/);
+  const lines = (format === "JSON" ? formatJson(text) : text).split(LINE_END);
   return { size: bytes.length, format, text, lines: lines.map((line, position) => ({ label: position + 1, text: line })) };
+}
+
+/** Return the changed lines between two results of `describeValue`. Binary values are compared in hexadecimal. */
+export function compareValues(before, after) {
+  const toText = ({ text, lines }) => text ?? lines.map((line) => line.text).join("\n");
+  return compareTexts(toText(before), toText(after));
 }

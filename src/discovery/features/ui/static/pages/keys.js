@@ -10,7 +10,8 @@ import { CURL_PUT, path, read, useLoad } from "../core/api.js";
 import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
 import { keyLink, link, navigate, useKeys } from "../core/router.js";
-import { Editor } from "../keys/editor.js";
+import { nameLineEnds } from "../keys/diff.js";
+import { Editor, Rollback } from "../keys/editor.js";
 import { KeyHeader, Lines } from "../keys/lines.js";
 import { isFolder, parentFolder, useEntry, useFolder } from "../keys/requests.js";
 import { Tree } from "../keys/tree.js";
@@ -43,7 +44,7 @@ function Value({ entry, onEdit }) {
     <//>
     <div class="details">
       <span>Changed at index ${number(entry.ModifyIndex)}</span>
-      <span>${count(size, "byte")}, ${format}</span>
+      <span>${[count(size, "byte"), format, ...nameLineEnds(text ?? "")].join(", ")}</span>
       ${entry.Flags !== "0" && html`<span>Flags ${entry.Flags}</span>`}
       <${LockHolder} id=${entry.Session} />
     </div>
@@ -60,13 +61,15 @@ function MissingKey({ name, onEdit }) {
 function Key({ name }) {
   const query = useEntry(name);
   const [isEditing, setEditing] = useState(false);
+  const [version, setVersion] = useState(null);
   const entry = query.data?.[0];
+  if (version) return html`<${Rollback} entry=${entry ?? { Key: name }} version=${version} onClose=${() => setVersion(null)} />`;
   if (isEditing) return html`<${Editor} entry=${entry ?? { Key: name }} onClose=${() => setEditing(false)} />`;
   return html`
     <${Loaded} query=${query}>
       ${() => html`<${entry ? Value : MissingKey} name=${name} entry=${entry} onEdit=${() => setEditing(true)} />`}
     <//>
-    ${query.data !== undefined && html`<${Parts} slot="key-part" name=${name} entry=${entry} />`}`;
+    ${query.data !== undefined && html`<${Parts} slot="key-part" name=${name} entry=${entry} onRollBack=${setVersion} />`}`;
 }
 
 function Folder({ name, listing }) {

@@ -1,0 +1,38 @@
+/** @file Reads of the versions of a key. */
+import { read, useLoad, usePoll } from "../../ui/static/core/api.js";
+import { useRef } from "../../ui/static/core/html.js";
+
+const PAGE_ROWS = 20;
+const MAX_GAPS = 50;
+
+/** Return the target for a table. Parameters that are null or undefined are omitted. */
+function toTarget(table, params) {
+  return `history/${table}?${new URLSearchParams(Object.entries(params).filter(([, value]) => (value ?? null) !== null))}`;
+}
+
+/** Return a page of versions with the `older` one that follows it, and the `gaps` between them. */
+async function readPage(key, agent, until, cursor, signal) {
+  const page = await read(toTarget("kv", { key, agent, until, cursor, limit: PAGE_ROWS }), signal);
+  const next = page.More ? await read(toTarget("kv", { key, until, cursor: page.Cursor, limit: 1 }), signal) : undefined;
+  const [older] = next?.Rows ?? [];
+  const [since, end] = [older?.Time, cursor ? page.Rows[0]?.Time : until];
+  // The older version has the later time if the clock was set back.
+  const period = { since: Date.parse(since) > Date.parse(end) ? end : since, until: end };
+  const { Rows: gaps } = await read(toTarget("gaps", { agent, ...period, limit: MAX_GAPS }), signal);
+  return { ...page, older, gaps: gaps.filter((gap) => gap.Tables.includes("kv")) };
+}
+
+/** Return a query for a page of versions. Only the newest version is polled, without its value, and reloads the first page. */
+export function useVersions(key, until, cursor) {
+  const head = usePoll(toTarget("kv", { key, limit: 1, keys: "", optional: "" }));
+  const { Node: agent, Recorded: isRecorded, Rows: [newest] = [], StoppedSeconds: stopped } = head.data ?? {};
+  const isOff = head.data && (!agent || (!isRecorded && !newest));
+  const changes = until || cursor ? [] : [newest?.Index, stopped === undefined];
+  const name = agent && !isOff ? JSON.stringify([key, until, cursor, ...changes]) : "";
+  const query = useLoad(name, (signal) => readPage(key, cursor ? undefined : agent, until, cursor, signal));
+  // The previous page stays while the next one is read.
+  const latest = useRef(undefined);
+  const page = (latest.current = query.data ?? latest.current);
+  if (isOff) return { ...head, data: { ...head.data, isEmpty: true } };
+  return { ...(head.error ? head : query), data: page && { ...page, isNewest: page.Rows[0]?.Index === newest?.Index } };
+}

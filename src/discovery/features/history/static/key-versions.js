@@ -1,0 +1,164 @@
+/** @file Earlier values of a key, page by page. The address has the page (`until`, `cursor`) and the open `version`. */
+import { Actions, rule } from "../../ui/static/components/actions.js";
+import { ErrorNotice } from "../../ui/static/components/page.js";
+import { Off } from "../../ui/static/components/parts.js";
+import { count } from "../../ui/static/core/format.js";
+import { html, loadStyle, useMemo, useStore } from "../../ui/static/core/html.js";
+import { route, setParams, withParams } from "../../ui/static/core/router.js";
+import { Lines } from "../../ui/static/keys/lines.js";
+import { parentFolder } from "../../ui/static/keys/requests.js";
+import { compareValues, describeValue } from "../../ui/static/keys/values.js";
+import { useVersions } from "./key-requests.js";
+
+await loadStyle(import.meta.resolve("./key-versions.css"));
+
+const ACTIONS = { created: "created", modified: "written", deleted: "deleted", found: "first seen" };
+const EXCERPT_LENGTH = 200;
+
+function formatTime(time) {
+  const date = new Date(time);
+  return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${date.toTimeString().slice(0, 8)}`;
+}
+
+/** Return the local time as an input of the type `datetime-local` holds it. */
+function toInputTime(time) {
+  const date = new Date(time);
+  return Number.isNaN(date.getTime())
+    ? ""
+    : new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+}
+
+const exists = (version) => Boolean(version) && version.Action !== "deleted";
+
+/** Return the first line that the previous version lacks. This is much cheaper than the differences. */
+function findExcerpt(version, previous) {
+  if (!exists(version)) return "";
+  const { size, format, text, lines } = describeValue(version.Value);
+  if (!text) return size ? `${count(size, "byte")}, ${format}` : "empty";
+  const known = new Set(describeValue(previous?.Value).lines.map((line) => line.text));
+  const line = lines.find((each) => !known.has(each.text) && /[^\s{[]/.test(each.text)) ?? lines[0];
+  return line.text.trim().slice(0, EXCERPT_LENGTH);
+}
+
+function describeDifference(version, previous, changes) {
+  if (!exists(version))
+    return previous ? "The key was deleted. It had this value." : "The key was deleted. Its value is not known.";
+  if (!exists(previous))
+    return version.Action === "created" ? "The key was created with this value." : "No earlier value is known.";
+  const flags = previous.Flags === version.Flags ? "" : ` The flags were ${previous.Flags}.`;
+  return `${count(changes, "line differs", "lines differ")} from the version of ${formatTime(previous.Time)}.${flags}`;
+}
+
+/** Differences from the previous version. A deletion has no value, so it offers to restore the one before it. */
+function Details({ version, previous, isPresent, onRollBack }) {
+  const [before, after] = useMemo(() => [previous, version].map((each) => describeValue(each?.Value)), [previous, version]);
+  const { lines, changes } = useMemo(() => compareValues(before, after), [before, after]);
+  const target = [version, previous].find(exists);
+  const rollBack = {
+    label: target === version ? "Roll back to this version" : "Restore the deleted value",
+    run: () => onRollBack({ ...target, title: `the version of ${formatTime(target.Time)}` }),
+  };
+  const facts =
+    exists(version) && `${count(after.size, "byte")}, ${after.format}, flags ${version.Flags}, index ${version.Index}.`;
+  return html`
+    <div class="version-details">
+      <p class="quiet">${describeDifference(version, previous, changes)} ${facts}</p>
+      ${lines.length > 0 && html`<${Lines} lines=${lines} />`}
+      ${target && !isPresent && html`<${Actions} actions=${[rollBack]} needs=${[rule("key", version.Key)]} />`}
+    </div>`;
+}
+
+function Version({ version, previous, isPresent, isOpen, onToggle, onRollBack }) {
+  const excerpt = useMemo(() => findExcerpt(version, previous), [version.Index, previous?.Index]);
+  return html`
+    <li>
+      <button class="version" aria-expanded=${isOpen} onClick=${onToggle}>
+        <time datetime=${version.Time}>${formatTime(version.Time)}</time>
+        <span class="quiet">${ACTIONS[version.Action]}</span>
+        <code class="cut">${excerpt}</code>
+        <span class="quiet">${isPresent && "present"}</span>
+      </button>
+      ${isOpen && html`<${Details} ...${{ version, previous, isPresent, onRollBack }} />`}
+    </li>`;
+}
+
+const renderGap = (gap) => html`
+  <li class="version-gap quiet">
+    Gap from ${formatTime(gap.StartTime)} to ${formatTime(gap.EndTime)}: versions may be missing (<code>${gap.Reason}</code>).
+  </li>`;
+
+function Versions({ page, entry, params, onRollBack }) {
+  const { Rows: rows, older, gaps, isNewest } = page;
+  const gapsBefore = Map.groupBy(gaps, (gap) => rows.find((row) => row.Time <= gap.StartTime));
+  const isPresent = (row) =>
+    isNewest && row === rows[0] && entry?.Flags === row.Flags && entry.Value === row.Value && exists(row);
+  function renderVersion(version, position) {
+    const isOpen = params.get("version") === String(version.Index);
+    const toggle = () => setParams({ version: isOpen ? "" : String(version.Index), ...pin(isOpen) });
+    return html`
+      ${gapsBefore.get(version)?.map(renderGap)}
+      <${Version} key=${version.Index} version=${version} previous=${rows[position + 1] ?? older} isPresent=${isPresent(version)}
+        isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />`;
+  }
+  // New versions must not push an open one off the page.
+  const pin = (isClosing) => ({ top: isClosing || params.has("cursor") ? "" : (params.get("top") ?? rows[0].Time) });
+  const olderPage = withParams({ cursor: page.Cursor, version: "", top: "" });
+  const newestPage = withParams({ cursor: "", until: "", version: "", top: "" });
+  return html`
+    <ol>${rows.map(renderVersion)}${gapsBefore.get(undefined)?.map(renderGap)}</ol>
+    <p class="version-pages">
+      ${!isNewest && html`<a class="link" href=${newestPage}>Newest versions</a>`}
+      ${page.More && html`<a class="link" href=${olderPage}>Older versions</a>`}
+      ${
+        !page.More &&
+        html`<span class="quiet">
+        ${rows.length ? "Older versions are not known" : "No version is known"}. The history begins on ${formatTime(page.Start)}.
+      </span>`
+      }
+    </p>`;
+}
+
+function TimeInput({ until }) {
+  function select({ target: { value } }) {
+    // The selected minute is included.
+    const end = value && new Date(Date.parse(value) + 59_999).toISOString();
+    setParams({ until: end, cursor: "", version: "", top: "" });
+  }
+  // The value is set only when it differs, so that a half typed date stays.
+  const show = (input) => input && input.value !== toInputTime(until) && (input.value = toInputTime(until));
+  return html`
+    <label class="quiet">Up to <input type="datetime-local" max="9999-12-31T23:59" ref=${show} onChange=${select} /></label>`;
+}
+
+export default function KeyVersions({ name, entry, onRollBack }) {
+  const { params } = useStore(route);
+  const query = useVersions(name, params.get("top") ?? params.get("until"), params.get("cursor"));
+  const page = query.data;
+  const prefixes = `kv_prefixes = [${JSON.stringify(parentFolder(name) || name)}]`;
+  if (page && !page.Node) {
+    const setting = `history { retention = "30d", ${prefixes} }`;
+    return html`<${Off} text="To see earlier values, enable the history on a server:" setting=${setting} />`;
+  }
+  const notRecorded =
+    page?.Recorded === false &&
+    html`
+    <${Off} text="The history does not record this key. Add its prefix on ${page.Node}:" setting=${`history { ${prefixes} }`} />`;
+  if (notRecorded && page.isEmpty) return notRecorded;
+  if (!page && !query.error) return null;
+  function rollBack(version) {
+    setParams({ cursor: "", until: "", version: "", top: "" });
+    onRollBack(version);
+  }
+  return html`
+    <section class="key-versions" aria-label="Earlier values">
+      <header>
+        <h2>Earlier values</h2>
+        ${(page?.More || params.has("cursor") || params.has("until")) && html`<${TimeInput} until=${params.get("until") ?? ""} />`}
+      </header>
+      <div class="scroll">
+        ${notRecorded}
+        <${ErrorNotice} query=${query} />
+        ${page && html`<${Versions} ...${{ page, entry, params }} onRollBack=${rollBack} />`}
+      </div>
+    </section>`;
+}

@@ -1,0 +1,101 @@
+"""Earlier values of a key, rollback, line ends, and "What changed"."""
+
+import base64
+
+from playwright.sync_api import expect
+
+from tests.cluster.agents import Agent, until
+
+from .browser import Tab
+from .example import instance, register
+from .past import Past
+
+_EDIT = """async (cases) => {
+    const main = document.querySelector("script[type=module]").src;
+    const { compareTexts, restoreLineEnds } = await import(new URL("keys/diff.js", main));
+    return cases.map(([old, draft]) => restoreLineEnds(old, draft)).map((text, n) => [text, compareTexts(cases[n][0], text).changes]);
+}"""
+
+
+def wait_for_version(agent: Agent, key: str, value: bytes | None) -> None:
+    """Wait for the history, which skips a value that is overwritten at once."""
+    expected = [value and base64.b64encode(value).decode()]
+    until(
+        lambda: [row["Value"] for row in agent.http("GET", f"/v1/history/kv?key={key}&limit=1")["Rows"]] == expected,
+        "the version",
+    )
+
+
+def test_versions_show_differences_and_gaps(tab: Tab, past: Past) -> None:
+    tab.open(past.agent, "dc1/kv/app/payments/pool/edit")
+    rows = tab.page.locator(".key-versions li")
+    expect(rows).to_contain_text(["20present", "Gap from", "written100", "written800", "first seen10"])
+    tab.tab_to(rows.nth(3).get_by_role("button"))
+    tab.press("Enter")
+    expect(tab.page.locator(".deleted, .added")).to_have_text(["10", "800"])
+    tab.page.reload()
+    expect(tab.page.locator(".deleted, .added")).to_have_text(["10", "800"])
+    tab.check_accessibility()
+    tab.open(past.agent, "dc1/kv/jobs/export/lock/edit")
+    tab.expect_text("does not record this key", 'kv_prefixes = ["jobs/export/"]')
+
+
+def test_deleted_binary_value_is_restored_exactly_despite_conflict(tab: Tab, past: Past) -> None:
+    tab.expected_failures = ["404"]
+    agent, key, value, flags = past.agent, "infra/restored", b"\x00\xff\r\n", 2**64 - 1
+    for each in (*(str(number).encode() for number in range(20)), value):
+        agent.put(f"{key}?flags={flags}", each)
+        wait_for_version(agent, key, each)
+    agent.http("DELETE", f"/v1/kv/{key}")
+    wait_for_version(agent, key, None)
+    tab.open(agent, f"dc1/kv/{key}/edit")
+    versions = tab.page.locator("button.version")
+    tab.page.get_by_role("link", name="Older versions").click()
+    expect(versions).to_contain_text(["written1", "created0"])
+    tab.page.go_back()
+    expect(versions).to_have_count(20)
+    versions.first.click()
+    tab.activate("Restore the deleted value")
+    tab.expect_text(f"The key is created again, with flags {flags}", "00 ff 0d 0a")
+    session = agent.http("PUT", "/v1/session/create", {"Node": "web-01", "NodeChecks": [], "Checks": []})["ID"]
+    agent.put(f"{key}?acquire={session}", b"theirs")
+    tab.activate("Roll back")
+    tab.expect_text("another client has written", f"The flags change from 0 to {flags}.", "holds the lock, and keeps it")
+    assert agent.get(key) == b"theirs"
+    tab.activate("Overwrite")
+    agent.wait_for_value(key, value)
+    (entry,) = agent.http("GET", f"/v1/kv/{key}")
+    assert (entry["Flags"], entry["Session"]) == (flags, session)
+
+
+def test_editor_changes_only_bytes_of_edited_lines(tab: Tab, agent: Agent) -> None:
+    agent.put("ends/mixed", "\ufeffa\r\nb\nc\rd\r\n".encode())
+    tab.open(agent, "dc1/kv/ends/mixed/edit")
+    tab.expect_text("text, BOM, CRLF, LF, CR", "enable the history")
+    tab.press("e", "Control+Home", "x", "Control+Enter")
+    expect(tab.page.locator(".deleted, .added")).to_have_count(2)
+    tab.press("Enter")
+    agent.wait_for_value("ends/mixed", "\ufeffxa\r\nb\nc\rd\r\n".encode())
+
+    long = [f"{number}" + ("\r\n", "\n", "\r")[number % 3] for number in range(3000)]
+    thinned = [line for number, line in enumerate(long) if number % 2]
+    cases = [
+        ("x\r\nx\nx\rz", "y\nx\nx\nz", "y\r\nx\nx\rz", 1),
+        ("a\r\nb", "a\nb\nc", "a\r\nb\r\nc", 1),
+        ("a\r\nb\r\n", "a\nb", "a\r\nb", 1),
+        ("a\rb\nc", "a\n\nc", "a\r\r\nc", 1),
+        ("\ufeffa\n", "b\n", "\ufeffb\n", 1),
+        ("".join(long), "".join(f"{line.strip()}\n" for line in thinned), "".join(thinned), 1500),
+    ]
+    assert tab.page.evaluate(_EDIT, [list(case[:2]) for case in cases]) == [list(case[2:]) for case in cases]
+
+
+def test_changes_show_health_first_and_open_bursts(tab: Tab, agent: Agent) -> None:
+    register(agent, instance("burst"))
+    register(agent, instance("burst", 1, "critical", "disk is full"))
+    agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"burst/{number}"}} for number in range(27)])
+    tab.open(agent, "dc1/services")
+    expect(tab.page.locator(".changes").first).to_contain_text("burst on web-01critical: disk is full")
+    tab.page.get_by_role("button", name="27 keys under burst/ written").click()
+    expect(tab.page.get_by_role("link", name="Key burst/")).to_have_count(27)
+    tab.check_accessibility()
