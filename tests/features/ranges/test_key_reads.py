@@ -199,11 +199,13 @@ def test_readers_follow_a_prefix_over_several_ranges(cluster: RangeCluster) -> N
 
     def list_recent(query: str) -> set[str]:
         changes = client.http("GET", f"/v1/internal/ui/changes?{query}")["Changes"]
+        changes = [each for change in changes for each in change.get("Burst", {"Changes": [change]})["Changes"]]
         return {change["Key"] for change in changes if change.get("Key", "").startswith(prefix)}
 
     readable = {key for key in keys if "/z/" in key}
-    until(lambda: list_recent("") == {*keys, f"{prefix}a/marker"}, "the changes of both ranges")
-    until(lambda: list_recent(f"token={token}") == readable, "the changes that the token may read")
+    everything = {*keys, f"{prefix}a/marker"}
+    until(lambda: list_recent("") == list_recent("fold") == everything, "the changes of both ranges")
+    until(lambda: list_recent(f"token={token}") == list_recent(f"fold&token={token}") == readable, "the readable changes")
     with open_stream(client, f"prefix={prefix}&token={token}") as events:
         assert summarize(events) == ("ready", None)
         write(f"{prefix}a/hidden")

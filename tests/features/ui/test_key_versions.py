@@ -30,7 +30,7 @@ def test_versions_show_differences_and_gaps(tab: Tab, past: Past) -> None:
     tab.open(past.agent, "dc1/kv/app/payments/pool/edit")
     rows = tab.page.locator(".key-versions li")
     expect(rows).to_contain_text(["20present", "Gap from", "written100", "written800", "first seen10"])
-    tab.tab_to(rows.nth(3).get_by_role("button"))
+    tab.tab_to(rows.filter(has_text="written800").get_by_role("button"))
     tab.press("Enter")
     expect(tab.page.locator(".deleted, .added")).to_have_text(["10", "800"])
     tab.page.reload()
@@ -91,11 +91,12 @@ def test_editor_changes_only_bytes_of_edited_lines(tab: Tab, agent: Agent) -> No
 
 
 def test_changes_show_health_first_and_open_bursts(tab: Tab, agent: Agent) -> None:
-    register(agent, instance("burst"))
-    register(agent, instance("burst", 1, "critical", "disk is full"))
+    register(agent, instance("burst", group="burst"))
+    register(agent, instance("burst", 1, "critical", "disk is full", group="burst"))
     agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"burst/{number}"}} for number in range(27)])
     tab.open(agent, "dc1/services")
-    expect(tab.page.locator(".changes").first).to_contain_text("burst on web-01critical: disk is full")
+    expect(tab.page.locator(".changes").first).to_contain_text("burst on burst-01critical: disk is full")
     tab.page.get_by_role("button", name="27 keys under burst/ written").click()
     expect(tab.page.get_by_role("link", name="Key burst/")).to_have_count(27)
     tab.check_accessibility()
+    agent.http("PUT", "/v1/catalog/deregister", {"Node": "burst-01"})

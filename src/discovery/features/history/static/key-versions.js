@@ -2,7 +2,8 @@
 import { Actions, rule } from "../../ui/static/components/actions.js";
 import { ErrorNotice } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
-import { count } from "../../ui/static/core/format.js";
+import { now } from "../../ui/static/core/api.js";
+import { count, listNames } from "../../ui/static/core/format.js";
 import { html, loadStyle, useMemo, useStore } from "../../ui/static/core/html.js";
 import { route, setParams, withParams } from "../../ui/static/core/router.js";
 import { Lines } from "../../ui/static/keys/lines.js";
@@ -62,9 +63,11 @@ function Details({ version, previous, isPresent, onRollBack }) {
     exists(version) && `${count(after.size, "byte")}, ${after.format}, flags ${version.Flags}, index ${version.Index}.`;
   return html`
     <div class="version-details">
-      <p class="quiet">${describeDifference(version, previous, changes)} ${facts}</p>
+      <div class="version-summary">
+        <p class="quiet">${describeDifference(version, previous, changes)} ${facts}</p>
+        ${target && !isPresent && html`<${Actions} actions=${[rollBack]} needs=${[rule("key", version.Key)]} />`}
+      </div>
       ${lines.length > 0 && html`<${Lines} lines=${lines} />`}
-      ${target && !isPresent && html`<${Actions} actions=${[rollBack]} needs=${[rule("key", version.Key)]} />`}
     </div>`;
 }
 
@@ -101,7 +104,10 @@ function Versions({ page, entry, params, onRollBack }) {
         isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />`;
   }
   // New versions must not push an open one off the page.
-  const pin = (isClosing) => ({ top: isClosing || params.has("cursor") ? "" : (params.get("top") ?? rows[0].Time) });
+  function pin(isClosing) {
+    if (isClosing || params.has("cursor") || params.has("until")) return { top: "" };
+    return { top: params.get("top") ?? new Date(Math.max(now(), ...rows.map((row) => Date.parse(row.Time) + 1))).toISOString() };
+  }
   const olderPage = withParams({ cursor: page.Cursor, version: "", top: "" });
   const newestPage = withParams({ cursor: "", until: "", version: "", top: "" });
   return html`
@@ -135,6 +141,9 @@ export default function KeyVersions({ name, entry, onRollBack }) {
   const query = useVersions(name, params.get("top") ?? params.get("until"), params.get("cursor"));
   const page = query.data;
   const prefixes = `kv_prefixes = [${JSON.stringify(parentFolder(name) || name)}]`;
+  if (page?.Unreachable?.length) {
+    return html`<p class="quiet">Earlier values cannot be read now: no response from ${listNames(page.Unreachable)}.</p>`;
+  }
   if (page && !page.Node) {
     const setting = `history { retention = "30d", ${prefixes} }`;
     return html`<${Off} text="To see earlier values, enable the history on a server:" setting=${setting} />`;

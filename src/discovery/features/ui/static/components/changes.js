@@ -47,7 +47,7 @@ function describeBurst(change) {
   const { Count: total, Since: since, IsPartial: isPartial, IsFlapping: isFlapping, Changes: changes } = change.Burst;
   if (isFlapping) {
     const period = `${isPartial ? "at least " : ""}${count(total, "change")}${since ? ` since ${clockTime(since)}` : ""}`;
-    return `flapping, ${period}; last: ${describeChange(change).event}`;
+    return `flapping, last ${stateWords(change.Status ?? "passing")}: ${period}`;
   }
   if (change.Kind === "key" || change.Kind === "check") return describeChange(change).event;
   const failing = changes.filter(isProblem).length;
