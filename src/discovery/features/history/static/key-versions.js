@@ -154,6 +154,7 @@ export default function KeyVersions({ name, entry, onRollBack }) {
     <${Off} text="The history does not record this key. Add its prefix on ${page.Node}:" setting=${`history { ${prefixes} }`} />`;
   if (notRecorded && page.isEmpty) return notRecorded;
   if (!page && !query.error) return null;
+  const hasPages = page?.More || params.has("cursor") || params.has("until");
   function rollBack(version) {
     setParams({ cursor: "", until: "", version: "", top: "" });
     onRollBack(version);
@@ -162,7 +163,7 @@ export default function KeyVersions({ name, entry, onRollBack }) {
     <section class="key-versions" aria-label="Earlier values">
       <header>
         <h2>Earlier values</h2>
-        ${(page?.More || params.has("cursor") || params.has("until")) && html`<${TimeInput} until=${params.get("until") ?? ""} />`}
+        ${hasPages && html`<${TimeInput} until=${params.get("until") ?? ""} />`}
       </header>
       <div class="scroll">
         ${notRecorded}

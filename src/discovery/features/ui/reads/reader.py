@@ -34,7 +34,7 @@ _RANGE_POLL_NS: Final = 2 * 10**9
 """Longest wait of a query for recent changes that includes ranges. Their changes do not wake it."""
 _RANGE_REPLY_SECONDS: Final = 3.0
 _REST_FACTOR: Final = 9
-_MAX_REST_SECONDS: Final = 1.0
+_MAX_REST_SECONDS: Final = 2.0
 """Folding reads all recent changes. So a query is repeated only after a multiple of its duration, at most after this time."""
 _CONTEXT_CHARACTERS: Final = 40
 """Length of an excerpt before and after the match."""
