@@ -13,7 +13,8 @@ from .past import Past
 _EDIT = """async (cases) => {
     const main = document.querySelector("script[type=module]").src;
     const { compareTexts, restoreLineEnds } = await import(new URL("keys/diff.js", main));
-    return cases.map(([old, draft]) => restoreLineEnds(old, draft)).map((text, n) => [text, compareTexts(cases[n][0], text).changes]);
+    const texts = cases.map(([old, draft]) => restoreLineEnds(old, draft));
+    return texts.map((text, n) => [text, compareTexts(cases[n][0], text).changes]);
 }"""
 
 

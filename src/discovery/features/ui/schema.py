@@ -85,7 +85,7 @@ class Burst(Record, frozen=True, kw_only=True):
     """Similar changes that began at `since`, of which `changes` has the newest.
 
     `count` is the number of keys, nodes or instances; for flapping checks that of their changes. `is_partial`: there may have
-    been more than the server remembers. `prefix` is the folder that has all keys, and `services` the number of different services.
+    been more than the server remembers. `prefix` is the folder that has all keys, and `services` the number of services.
     """
 
     count: int
