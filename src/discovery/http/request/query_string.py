@@ -13,8 +13,8 @@ _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
 """Older releases of Consul take this for another parameter, such as `cas`, which must not be ignored."""
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
-    "cached", "connect", "consistent", "delete", "expanded", "explain", "global", "keys", "leader", "local-only", "logjson",
-    "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
+    "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
+    "logjson", "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
     "stale", "status-times", "wan", "with-start",
 })  # fmt: skip
 """Parameters that are on or off."""
