@@ -59,6 +59,10 @@ class Expiry(msgspec.Struct, frozen=True):
         """Return what the operator must do when the certificate is due."""
         return _RENEW_ISSUED if self.file == _ISSUED else _REPLACE if self.is_authority else _RENEW
 
+    def find_due_action(self) -> str:
+        """Return what the operator must do now, or an empty text."""
+        return self.suggest_action() if self.is_due() else ""
+
     def log(self) -> None:
         """Log how many days the certificate has left, and what to do if it is due."""
         values = {"file": self.file, "subject": self.subject, "days_left": int(self.days_left())}
@@ -82,6 +86,7 @@ class CertificateMonitor:
         self._certificates = certificates
         self._reload = reload
         self._days_left = metrics.certificate_days_left
+        self._actions = metrics.certificate_actions
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -128,7 +133,9 @@ class CertificateMonitor:
         """Update the metric, and log how long each certificate is valid."""
         found = await asyncio.to_thread(_read_all, files, issued)
         self._days_left.clear()
+        self._actions.clear()
         for expiry in found:
+            self._actions[expiry.file, expiry.subject] = expiry.find_due_action
             self._days_left[expiry.file, expiry.subject] = Gauge(expiry.days_left)
             expiry.log()
 

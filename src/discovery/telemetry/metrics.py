@@ -295,8 +295,10 @@ class Metrics:
         self.acl_blocked_node_registration = self._acl_blocked("node", "registration")
         versions: Mapping[tuple[str, ...], Instrument] = {(version,): Gauge(lambda: 1.0)}
         self._series.append(_Series("version", "gauge", "The running version", ("version",), versions.items))
-        self.certificate_days_left: dict[tuple[str, ...], Instrument] = {}
+        self.certificate_days_left: dict[tuple[str, ...], Gauge] = {}
         """Gauges by the file and the subject of a certificate."""
+        self.certificate_actions: dict[tuple[str, ...], Callable[[], str]] = {}
+        """For the same keys, functions that return what the operator must do now, if anything."""
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
         self.mesh_root_expiry = self._gauge("mesh.active-root-ca.expiry", "Seconds until the active root expires")

@@ -131,6 +131,7 @@ CASES: Final = (
     Case(etcd.ETCD_LIST_KEYS, etcd.KeyListRequest(), ("acl:write",)),
     Case(etcd.ETCD_READ_KEY, etcd.KeyRequest(key="k"), ("acl:write",)),
     Case(etcd.ETCD_LIST_LEASES, etcd.LeaseListRequest(), ("acl:write",)),
+    Case(ui.INTERNAL_SERVER_REPORTS, ui.ServerReportsRequest(), ("operator:read",)),
     Case(KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
     Case(KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),

@@ -9,6 +9,7 @@ from . import schema
 FEATURE: Final = Feature(
     package=__name__,
     starts_on_server=lambda options: options.ui,
+    is_enabled=lambda options: options.ui,
     paths=(
         "/v1/internal/ui/service-health",
         "/v1/internal/ui/node-health",
@@ -16,6 +17,7 @@ FEATURE: Final = Feature(
         "/v1/internal/ui/kv-search",
         "/v1/internal/ui/locks",
         "/v1/internal/ui/permissions",
+        "/v1/internal/ui/servers",
     ),
     home=lambda options: options.ui_path,
     methods=(
@@ -23,6 +25,8 @@ FEATURE: Final = Feature(
         schema.INTERNAL_NODE_HEALTH,
         schema.INTERNAL_RECENT_CHANGES,
         schema.INTERNAL_WRITE_ACCESS,
+        schema.INTERNAL_SERVER_REPORTS,
+        schema.INTERNAL_START_RECORDING,
         schema.KVS_SEARCH,
         schema.KVS_LOCKS,
     ),

@@ -132,6 +132,16 @@ async def read_permissions(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(INTERNAL_WRITE_ACCESS, request))
 
 
+@documented(
+    "Lists the servers with their zones, certificates, backups and metrics of the last hour.",
+    params=(*COMMON, "samples"),
+    reply=ui.ServerReports,
+)
+async def list_servers(context: RequestContext) -> Reply:
+    request = ui.ServerReportsRequest(with_samples="samples" in context.params, allow_stale=True, **context.request_fields())
+    return context.json_reply(await context.call(ui.INTERNAL_SERVER_REPORTS, request))
+
+
 def _parse_limit(context: RequestContext) -> int:
     limit = _parse_number(context, "limit", _DEFAULT_LIMIT)
     if not 0 < limit <= ui.MAX_RESULTS:
@@ -157,6 +167,12 @@ ROUTES: Final = without_namespaces(
         {"GET": list_locks},
         server_decides,
         originals=("/v1/kv/", "/v1/session/info/", "/v1/session/node/", "/v1/session/list"),
+    ),
+    Route(
+        "/v1/internal/ui/servers",
+        {"GET": list_servers},
+        server_decides,
+        originals=("/v1/agent/metrics", "/v1/operator/raft/configuration"),
     ),
     Route(
         "/v1/internal/ui/permissions",

@@ -4,12 +4,14 @@ import asyncio
 from typing import Final
 
 from discovery.server.access import keys
-from discovery.server.access.call import SELF_CHECKED, Rule
+from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, Rule
 from discovery.server.context import GroupContext, ServerContext
 from discovery.state.store import StateStore
 
 from . import schema
 from .reads.reader import UiReader
+from .reports.recorder import Recorder
+from .reports.reporter import Reporter
 
 _POLL_SECONDS: Final = 0.5
 _MANY_INSTANCES: Final = 5000
@@ -23,8 +25,18 @@ def install(server: ServerContext) -> None:
     server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_WRITE_ACCESS, reader.read_write_access, rule=SELF_CHECKED, allow_stale=True)
     install_key_reads(server)
+    _install_reports(server)
     if server.agent_options.ui:
         server.tasks.spawn(_prepare_first_visit(server.store, reader))
+
+
+def _install_reports(server: ServerContext) -> None:
+    recorder = Recorder(server)
+    reporter = Reporter(server, recorder)
+    server.tasks.spawn(recorder.run())
+    server.add_endpoint(schema.INTERNAL_SERVER_REPORTS, reporter.list_reports, rule=OPERATOR_READ, any_server=True)
+    # It returns nothing, and a refused call of any other method would start the recorder too.
+    server.add_endpoint(schema.INTERNAL_START_RECORDING, reporter.start_recording, rule=OPEN, any_server=True)
 
 
 def install_key_reads(group: GroupContext) -> None:

@@ -9,7 +9,7 @@ from discovery.model.capabilities import Capability
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import PASSING, Record
-from discovery.model.requests import ChangesRequest, QueryMeta, QueryOptions
+from discovery.model.requests import ChangesRequest, Empty, QueryMeta, QueryOptions
 
 MAX_RESULTS = 1000
 """Highest `limit` of a request."""
@@ -196,6 +196,82 @@ class WriteAccess(Record, frozen=True):
     can_write: bool = always(bool)
 
 
+class Timing(Record, frozen=True):
+    """Durations of the events of one sample, in milliseconds."""
+
+    mean: float
+    max: float
+
+
+class MetricsSample(Record, frozen=True, kw_only=True):
+    """Metrics of a server for the ten seconds before the Unix time `time`. Rates are per second. None: there was no event.
+
+    Only a leader has `followers`: the number of log entries that each of them lacks, by name.
+    """
+
+    time: int
+    term: int
+    http_rate: float
+    rpc_rate: float
+    dns_rate: float
+    memory_bytes: int
+    write_time: Timing | None = None
+    dns_time: Timing | None = None
+    commit_time: Timing | None = None
+    disk_time: Timing | None = None
+    loop_delay: Timing | None = None
+    followers: dict[str, int] | None = None
+
+
+class CertificateState(Record, frozen=True, kw_only=True):
+    """Certificate that a server uses. `action` is what the operator must do, and empty until the certificate is due."""
+
+    file: str = always(str)
+    subject: str
+    days_left: float
+    action: str
+
+
+class BackupState(Record, frozen=True, kw_only=True):
+    """Scheduled backups of a server. `saved_at` is a Unix time, or 0. `failures` are those since the last success."""
+
+    saved_at: float
+    size_bytes: int
+    overdue_seconds: float
+    failures: int
+
+
+class ServerReport(Record, frozen=True, kw_only=True):
+    """Server of the Raft configuration. Without `has_replied`, only ID, name and zone are known."""
+
+    id: str = always(str)
+    name: str
+    zone: str = always(str)
+    has_replied: bool = always(bool)
+    samples: list[MetricsSample] = always(new_list)
+    certificates: list[CertificateState] = always(new_list)
+    backup: BackupState | None = None
+
+
+class ServerReportsRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for the reports of all servers. `forwarded`: only for that of the receiver."""
+
+    with_samples: bool = False
+    forwarded: bool = False
+
+
+class ServerReports(Record, frozen=True, kw_only=True):
+    servers: list[ServerReport] = always(new_list)
+
+
+class StartRecordingRequest(Record, frozen=True, kw_only=True):
+    """Request that all servers record their metrics. `forwarded`: only the receiver."""
+
+    forwarded: bool = False
+
+
+INTERNAL_SERVER_REPORTS: Final = Method("Internal.ServerReports", ServerReportsRequest, ServerReports)
+INTERNAL_START_RECORDING: Final = Method("Internal.StartRecording", StartRecordingRequest, Empty)
 INTERNAL_SERVICE_HEALTH: Final = Method("Internal.ServiceHealth", HealthRowsRequest, HealthRows)
 INTERNAL_NODE_HEALTH: Final = Method("Internal.NodeHealth", HealthRowsRequest, HealthRows)
 INTERNAL_RECENT_CHANGES: Final = Method("Internal.RecentChanges", RecentChangesRequest, RecentChanges)
@@ -211,6 +287,8 @@ UI: Final = Capability(
         INTERNAL_NODE_HEALTH,
         INTERNAL_RECENT_CHANGES,
         INTERNAL_WRITE_ACCESS,
+        INTERNAL_SERVER_REPORTS,
+        INTERNAL_START_RECORDING,
         KVS_SEARCH,
         KVS_LOCKS,
     ),

@@ -1,0 +1,34 @@
+/** @file State of the ranges, as the leader of the cluster knows it. */
+import { Off } from "../../ui/static/components/parts.js";
+import { request, useLoad } from "../../ui/static/core/api.js";
+import { count, size } from "../../ui/static/core/format.js";
+import { html } from "../../ui/static/core/html.js";
+
+const TARGET = "operator/range/list";
+const PAUSE_MS = 5000;
+const NO_RANGES = { Prefixes: [], Ranges: [], Draining: [] };
+
+/** Return the query of the list. Without the tag of the servers there are no ranges, and a request would load the feature. */
+export function useRanges({ members, leader }) {
+  const isUsed = members.some((member) => member.Tags.ranges);
+  const query = useLoad(isUsed && leader ? TARGET : "", async (signal) => (await request("GET", TARGET, { signal })).data, PAUSE_MS);
+  return isUsed ? query : { ...query, data: NO_RANGES };
+}
+
+export function rateRange({ Leader, Healthy, State }) {
+  if (State === "creating") return "passing";
+  return !Leader ? "critical" : Healthy ? "passing" : "warning";
+}
+
+/** Return whether replicas or keys of the range are moving. */
+export const isMoving = ({ State }) => /^(adding|removing|moving|creating|restoring|recovering)/.test(State);
+
+export function describeTotals({ Ranges }) {
+  const sum = (field) => Ranges.reduce((total, range) => total + range[field], 0);
+  return `${count(Ranges.length, "range")} with ${count(sum("Keys"), "key")} and ${size(sum("Size"))}.`;
+}
+
+export const NoRanges = () => html`
+  <${Off} text="All keys are in the main group. Move a prefix with" setting="discovery range create PREFIX" />`;
+
+export const NoLeader = () => html`<p class="quiet">The state of the ranges is unknown until the cluster has a leader.</p>`;

@@ -1,0 +1,39 @@
+"""Task of an agent that serves the interface: it makes the servers record their metrics before a page requests them."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from discovery.daemon.features import AgentContext
+from discovery.model.errors import DiscoveryError
+from discovery.model.server_members import ALIVE, find_servers
+from discovery.telemetry import fields
+
+from .schema import INTERNAL_START_RECORDING, UI, StartRecordingRequest
+
+_log = logging.getLogger(__name__)
+
+_FIRST_PAUSE_SECONDS: Final = 5.0
+_MAX_PAUSE_SECONDS: Final = 60.0
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    agent.start_task(lambda: _request_recording(agent))
+    yield
+
+
+async def _request_recording(agent: AgentContext) -> None:
+    """Repeat the request until cancelled, because servers join and restart. Those that do not know it would log it."""
+    pause = _FIRST_PAUSE_SECONDS
+    while True:
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+        servers = [each for each in find_servers(agent.gossip.members(), agent.options.datacenter) if each.status == ALIVE]
+        if servers and all(UI.name in server.capabilities for server in servers):
+            try:
+                await agent.mode.call_unmetered(INTERNAL_START_RECORDING, StartRecordingRequest())
+            except DiscoveryError as error:
+                _log.debug("recording of metrics not started, will retry", extra=fields(retry_seconds=pause, error=error))

@@ -1,0 +1,1 @@
+"""What each server reports for the page Cluster: its metrics of the last hour, its certificates and its backups."""

@@ -1,0 +1,102 @@
+"""Collection of the reports of all servers. Any server can do it, so it also works without a leader."""
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.ui import schema
+from discovery.features.ui.schema import BackupState, CertificateState, ServerReport, ServerReports, ServerReportsRequest
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import ServerId
+from discovery.model.methods import Method, Reply, Request
+from discovery.model.requests import Empty
+from discovery.server.context import ServerContext
+from discovery.telemetry import Metrics
+
+from .recorder import Recorder
+
+_TIMEOUT_SECONDS: Final = 3.0
+_FORWARD_PAUSE_SECONDS: Final = 20.0
+_DAY_SECONDS: Final = 24 * 3600
+_MESH_ROOT_WARNING_DAYS: Final = 30
+"""The limit of the alert `DiscoveryMeshRootExpiring`."""
+
+
+class Reporter:
+    """Handlers of `Internal.ServerReports` and `Internal.StartRecording`."""
+
+    def __init__(self, server: ServerContext, recorder: Recorder) -> None:
+        self._server = server
+        self._recorder = recorder
+        self._forwarded_at = -math.inf
+
+    async def list_reports(self, request: ServerReportsRequest) -> ServerReports:
+        if request.forwarded:
+            return ServerReports(servers=[self._build_own_report(request)])
+        peers = self._server.replica.configuration.servers
+        return ServerReports(servers=list(await asyncio.gather(*(self._fetch_report(peer.id, request) for peer in peers))))
+
+    async def start_recording(self, request: schema.StartRecordingRequest) -> Empty:
+        """Pass the request on to the other servers. Its arrival installs this feature, which starts the recorder."""
+        # Thousands of client agents may serve the interface.
+        if not request.forwarded and time.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
+            self._forwarded_at = time.monotonic()
+            forwarded, others = replace(request, forwarded=True), self._server.find_other_servers()
+            await asyncio.gather(*(self._call(other.id, schema.INTERNAL_START_RECORDING, forwarded) for other in others))
+        return Empty()
+
+    async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
+        """Return the reply of another server, or None if it has failed, is too slow or refuses the request."""
+        if address := next((each.rpc_address for each in self._server.find_other_servers() if each.id == server_id), None):
+            with suppress(DiscoveryError, TimeoutError):
+                async with asyncio.timeout(_TIMEOUT_SECONDS):
+                    return await self._server.leader_link.call(address, method, request)
+        return None
+
+    async def _fetch_report(self, server_id: ServerId, request: ServerReportsRequest) -> ServerReport:
+        if server_id == self._server.replica.server_id:
+            report = self._build_own_report(request)
+        else:
+            reply = await self._call(server_id, schema.INTERNAL_SERVER_REPORTS, replace(request, forwarded=True))
+            report = reply.servers[0] if reply else ServerReport(name=self._server.name_of(server_id))
+        return replace(report, id=server_id, zone=self._find_zone(server_id))
+
+    def _find_zone(self, server_id: ServerId) -> str:
+        """Return the zone from the catalog, which also has that of a failed server."""
+        tag = self._server.autopilot.settings.redundancy_zone_tag or self._server.agent_options.ranges.zone_tag
+        stored = self._server.store.catalog_reads.node_services(server_id).value
+        return (stored.node.meta or {}).get(tag, "") if stored is not None and stored.node is not None else ""
+
+    def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
+        return ServerReport(
+            name=self._server.agent_options.node_name,
+            has_replied=True,
+            samples=list(self._recorder.samples) if request.with_samples else [],
+            certificates=list(_list_certificates(self._server.metrics)),
+            backup=_read_backup(self._server.metrics),
+        )
+
+
+def _list_certificates(metrics: Metrics) -> Iterator[CertificateState]:
+    for (file, subject), gauge in metrics.certificate_days_left.items():
+        yield CertificateState(file=file, subject=subject, days_left=gauge.value, action=metrics.certificate_actions[file, subject]())
+    if seconds_left := metrics.mesh_root_expiry.value:
+        days_left = seconds_left / _DAY_SECONDS
+        action = "rotate the root in the primary datacenter" if days_left < _MESH_ROOT_WARNING_DAYS else ""
+        yield CertificateState(subject="Root of the mesh", days_left=days_left, action=action)
+
+
+def _read_backup(metrics: Metrics) -> BackupState | None:
+    if not metrics.backup_overdue_seconds.has_value:
+        return None
+    return BackupState(
+        saved_at=metrics.backup_last_saved.value,
+        size_bytes=int(metrics.backup_size_bytes.value),
+        overdue_seconds=metrics.backup_overdue_seconds.value,
+        failures=int(metrics.backup_consecutive_failures.value),
+    )

@@ -1,0 +1,33 @@
+/** @file The tab Servers: the servers, their zones, their certificates, and what features report about them. */
+import { Loaded } from "../components/page.js";
+import { Parts, partTabs } from "../components/parts.js";
+import { Servers } from "../components/servers.js";
+import { read, useLoad } from "../core/api.js";
+import { listNames } from "../core/format.js";
+import { html, useState } from "../core/html.js";
+import { Certificates } from "./certificates.js";
+import { Fact } from "./fact.js";
+import { Zones } from "./zones.js";
+
+const TARGET = "internal/ui/servers";
+const PAUSE_MS = 10_000;
+
+export function Status({ cluster }) {
+  const query = useLoad(TARGET, (signal) => read(TARGET, signal), PAUSE_MS);
+  // The part in the slot `cluster-groups` reports the Raft groups of its feature (see survival.js).
+  const [otherGroups, setOtherGroups] = useState(partTabs("cluster-groups").length ? undefined : []);
+  function renderReports({ Servers: reports }) {
+    const missing = reports.filter((report) => !report.HasReplied).map((report) => report.Name);
+    return html`
+      <${Fact} title="Zones"><${Zones} cluster=${cluster} reports=${reports} otherGroups=${otherGroups} /><//>
+      <${Parts} slot="cluster-groups" cluster=${cluster} onGroups=${setOtherGroups} />
+      <${Parts} slot="cluster-fact" cluster=${cluster} reports=${reports} />
+      <${Fact} title="Certificates"><${Certificates} reports=${reports} /><//>
+      ${missing.length > 0 && html`<p class="quiet">The report of ${listNames(missing)} is missing: no reply.</p>`}`;
+  }
+  return html`
+    <div class="scroll cluster-body" tabindex="0">
+      <${Servers} cluster=${cluster} />
+      <${Loaded} query=${query} isPart>${renderReports}<//>
+    </div>`;
+}

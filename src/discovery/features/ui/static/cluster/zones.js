@@ -1,0 +1,52 @@
+/** @file Servers drawn by zone, with what the failure of each zone would stop. */
+import { Shape } from "../components/page.js";
+import { listNames } from "../core/format.js";
+import { classes, html } from "../core/html.js";
+import { link } from "../core/router.js";
+import { listZones } from "./survival.js";
+
+const MAIN_GROUP = "all writes";
+
+function describeSurvival(zones) {
+  const named = zones.filter((zone) => zone.name);
+  const needed = named.filter((zone) => zone.stopped.length).map((zone) => zone.name);
+  if (!needed.length) return "Any one zone may fail without harm.";
+  if (needed.length === named.length) return "No zone may fail without harm.";
+  return `Any one zone but ${listNames(needed)} may fail without harm.`;
+}
+
+function describeFailure({ stopped }) {
+  const names = stopped.map(({ name }) => name);
+  if (!names.length) return "May fail";
+  return `Its failure stops ${names.includes(MAIN_GROUP) ? MAIN_GROUP : listNames(names, 2)}`;
+}
+
+function renderServer({ key, id, state, isLeader, isVoter }) {
+  const role = isLeader ? "leads" : !isVoter && "no vote";
+  return html`
+    <li key=${key} class=${classes(isLeader && "leader", !isVoter && "non-voter", state)}>
+      ${state !== "passing" && html`<${Shape} state=${state} />`}
+      <a class="cut" href=${link("nodes", id)}>${id}</a>
+      ${role && html`<span class="quiet">${role}</span>`}
+    </li>`;
+}
+
+/** `otherGroups` are the Raft groups of features. While they are unknown, nothing is claimed about failures. */
+export function Zones({ cluster, reports, otherGroups }) {
+  const findZone = ({ key }) => reports.find((report) => report.ID === key)?.Zone ?? "";
+  const servers = cluster.servers.map((server) => ({ ...server, zone: findZone(server) }));
+  servers.sort((a, b) => a.id.localeCompare(b.id));
+  if (!servers.some((server) => server.zone)) {
+    return html`<p class="quiet">The servers have no zones. Name them with <code>node_meta { zone = "a" }</code></p>`;
+  }
+  const voters = cluster.voters.map(({ key, state }) => ({ id: key, isHealthy: state === "passing" }));
+  const zones = listZones(servers, [{ name: MAIN_GROUP, voters }, ...(otherGroups ?? [])]);
+  const isKnown = cluster.leader && otherGroups;
+  const renderZone = (zone) => html`
+    <div key=${zone.name} class="zone">
+      <b class="cut">${zone.name || "No zone"}</b>
+      <ul>${zone.servers.map(renderServer)}</ul>
+      ${isKnown && zone.name && html`<span class=${zone.stopped.length ? "" : "quiet"}>${describeFailure(zone)}</span>`}
+    </div>`;
+  return html`${isKnown && html`<p>${describeSurvival(zones)}</p>`}<div class="zones">${zones.map(renderZone)}</div>`;
+}
