@@ -84,6 +84,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "release": _parameter(_TEXT, "Session that releases the lock on the key."),
     "replace-existing-checks": _flag("Remove the checks of the service that the request does not contain."),
     "revision": _parameter(_UINT64, "Revision of etcd at which the value was written."),
+    "samples": _flag("Include the metrics of the last hour."),
     "seconds": _parameter(_UINT64, "Duration of the recording in seconds."),
     "segment": _parameter(_TEXT, "Network segment."),
     "role": _parameter(_TEXT, "ID of a role."),

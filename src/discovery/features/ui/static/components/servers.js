@@ -24,7 +24,8 @@ function describeRole(server, leader) {
   if (!server.answers) return "Does not answer";
   // Gossip detects a failure later than Raft loses its leader.
   if (!leader) return "No failure seen";
-  return server.isLeader ? "Leader" : server.isVoter ? "Follower" : "Non-voter";
+  if (!server.isVoter) return server.isReadReplica ? "Read replica" : "Non-voter";
+  return server.isLeader ? "Leader" : "Follower";
 }
 
 function LogPosition({ server: { index = 0, state, isLeader }, leaderIndex }) {
@@ -42,7 +43,7 @@ function renderRow(server, leader) {
     <${Shape} state=${server.state} />
     <a class="name cut bold" href=${link("nodes", server.id)}>${server.id}</a>
     <span class=${server.answers ? "" : "critical"}>${describeRole(server, leader)}</span>
-    <span class="address cut quiet">${server.address}</span>
+    <div class="address quiet"><div class="cut">${server.address}</div><div class="cut">${server.release}</div></div>
     ${leader && html`<${LogPosition} server=${server} leaderIndex=${leader.index} />`}
     ${canLead && html`<${Actions} actions=${actions} needs=${[rule("operator")]} />`}`;
 }

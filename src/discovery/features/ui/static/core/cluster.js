@@ -5,6 +5,10 @@ import { route } from "./router.js";
 
 export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 
+/** Return the program and release of a member. Our release 0.2.0 and Consul gossip only Consul's version. */
+export const describeRelease = (tags) =>
+  (tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`);
+
 /** Return the members of the datacenter. Of other datacenters, an agent knows at most the servers. */
 async function readMembers(signal) {
   const { datacenter } = route.value;
@@ -30,7 +34,9 @@ function toServer(peer, members, autopilot) {
     key: peer.ID,
     id: health?.Name || peer.Node,
     address: peer.Address,
+    release: member ? describeRelease(member.Tags) : "",
     isVoter: peer.Voter,
+    isReadReplica: Boolean(health?.ReadReplica),
     isLeader: autopilot?.Leader === peer.ID,
     answers,
     state: !answers ? "critical" : health && !health.Healthy ? "warning" : "passing",

@@ -36,6 +36,13 @@ export function duration(ms) {
   return ms < 2 * DAY_MS ? `${Math.floor(ms / 3_600_000)} h` : `${Math.floor(ms / DAY_MS)} d`;
 }
 
+/** Return "512 B", "1.5 KiB" or "120 MiB". */
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
+  const value = bytes / 1024 ** power;
+  return `${Number(value.toFixed(value < 10 ? 1 : 0))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 export const hostAndPort = (host, port) => (!port ? host : host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);

@@ -1,15 +1,18 @@
 /** @file Cluster: which server leads, and how many may still fail. */
+import { Status } from "../cluster/status.js";
 import { Changes } from "../components/changes.js";
 import { List } from "../components/list.js";
-import { Columns, Empty, Headline, Loaded, Shape, Tabs } from "../components/page.js";
-import { Servers } from "../components/servers.js";
+import { Columns, Empty, Headline, Lazy, Loaded, Shape, Tabs } from "../components/page.js";
+import { Parts, partTabs } from "../components/parts.js";
 import { Sessions } from "../components/sessions.js";
 import { read, useLoad, usePoll } from "../core/api.js";
-import { MEMBER_STATES, readCluster } from "../core/cluster.js";
+import { describeRelease, MEMBER_STATES, readCluster } from "../core/cluster.js";
 import { clockTime, count, hostAndPort, number } from "../core/format.js";
 import { compareStates } from "../core/health.js";
-import { html } from "../core/html.js";
+import { html, loadStyle } from "../core/html.js";
 import { link } from "../core/router.js";
+
+await loadStyle(import.meta.resolve("../cluster/cluster.css"));
 
 function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
   const servers = count(voters.length, "server");
@@ -29,9 +32,6 @@ function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
       Writes need ${quorum} of ${servers}.
     <//>`;
 }
-
-/** Return the program and release of a member. Our release 0.2.0 and Consul gossip only Consul's version. */
-const describeRelease = (tags) => (tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`);
 
 function Members({ members }) {
   const toRow = (member) => ({
@@ -75,10 +75,14 @@ function GossipKeys() {
   return html`<${Loaded} query=${useLoad("keyring", readGossipKeys)} isPart>${renderList}<//>`;
 }
 
-export default function Cluster({ segments: [tab] }) {
+export default function Cluster({ segments: [tab], params }) {
   function renderPage(cluster) {
+    // A part may name the gossip tag by which the servers announce that its feature is in use.
+    const isInUse = ({ id, gossipTag }) => !gossipTag || id === tab || cluster.members.some(({ Tags }) => Tags[gossipTag]);
     const tabs = [
       { id: "server-status", label: "Servers", total: cluster.servers.length },
+      { id: "charts", label: "Charts" },
+      ...partTabs("cluster-tab").filter(isInUse),
       { id: "members", label: "Members", total: cluster.members.length },
       { id: "sessions", label: "Sessions" },
       { id: "gossip-keys", label: "Gossip keys" },
@@ -88,7 +92,9 @@ export default function Cluster({ segments: [tab] }) {
       <${ClusterHeadline} ...${cluster} />
       <${Columns} sideTitle="What changed" side=${html`<${Changes} filter="kind=node&kind=service&kind=check" />`}>
         <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("overview", id)} />
-        ${current === "server-status" && html`<${Servers} cluster=${cluster} />`}
+        ${current === "server-status" && html`<${Status} cluster=${cluster} />`}
+        ${current === "charts" && html`<${Lazy} module="cluster/charts.js" props=${{ params }} isPart />`}
+        <${Parts} slot="cluster-tab" id=${current} cluster=${cluster} params=${params} />
         ${current === "members" && html`<${Members} members=${cluster.members} />`}
         ${current === "sessions" && html`<${Sessions} />`}
         ${current === "gossip-keys" && html`<${GossipKeys} />`}
