@@ -171,3 +171,11 @@ def test_failed_command_names_the_cause(agents: Agents, node: str, body: Any, st
     reply = call(agents.client, "PUT", f"agent-command/{node}", body)
     assert reply[0] == status
     assert text in reply[1]
+
+
+def test_server_reports_need_operator_read_and_cross_datacenters(agents: Agents) -> None:
+    assert call(agents.client, "GET", "internal/ui/servers", None, create_token(agents, "no-operator", 'acl = "read"'))[0] == 403
+    token = create_token(agents, "operator", 'operator = "read"')
+    for agent in (agents.client, agents.remote):
+        (report,) = succeed(agent, "GET", "internal/ui/servers?dc=dc1", token=token)["Servers"]
+        assert (report["Name"], report["HasReplied"]) == ("s1", True)

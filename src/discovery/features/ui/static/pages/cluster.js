@@ -93,7 +93,7 @@ export default function Cluster({ segments: [tab], params }) {
       <${Columns} sideTitle="What changed" side=${html`<${Changes} filter="kind=node&kind=service&kind=check" />`}>
         <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("overview", id)} />
         ${current === "server-status" && html`<${Status} cluster=${cluster} />`}
-        ${current === "charts" && html`<${Lazy} module="cluster/charts.js" props=${{ params }} isPart />`}
+        ${current === "charts" && html`<${Lazy} feature="ui" module="cluster/charts.js" props=${{ params }} isPart />`}
         <${Parts} slot="cluster-tab" id=${current} cluster=${cluster} params=${params} />
         ${current === "members" && html`<${Members} members=${cluster.members} />`}
         ${current === "sessions" && html`<${Sessions} />`}

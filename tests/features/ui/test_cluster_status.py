@@ -1,0 +1,119 @@
+"""The page Cluster: zones, ranges, backups, certificates and charts."""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from playwright.sync_api import Locator, expect
+
+from discovery import __version__
+from tests.cluster.agents import Agent, Cluster, running, until
+from tests.transport.certificates import Authority
+
+from .browser import Tab
+
+_REPORTS = "**/v1/internal/ui/servers*"
+_START = 1_700_000_000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Return three servers in three zones, and a client agent. Only that serves the interface."""
+    folder = tmp_path_factory.mktemp("zones")
+    cluster = Cluster(folder, 3, clients=1, flags=["-log-level=info", "-hcl=performance { raft_multiplier = 3 }"])
+    authority = Authority(folder)
+    for server, zone, days in zip(cluster.servers, ("a", "<b>", "__proto__"), (300.5, 300.5, 0.2), strict=True):
+        certificate, key = authority.issue(server.name, days=days)
+        server.flags += (f"-node-meta=zone:{zone}", f'-hcl=cert_file = "{certificate}"  key_file = "{key}"')
+    cluster.servers[0].flags += (f'-hcl=backup {{ directory = "{folder}/good" }}',)
+    cluster.servers[1].flags += (f'-hcl=backup {{ directory = "{folder}/bad"  args = ["false"] }}',)
+    cluster.clients[0].flags += ("-ui",)
+    with running(cluster):
+        until(lambda: cluster.clients[0].http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters")
+        yield cluster
+
+
+def find_section(tab: Tab, title: str) -> Locator:
+    return tab.page.get_by_role("region", name=title, exact=True)
+
+
+def build_sample(step: int, term: int, **fields: Any) -> dict[str, Any]:
+    rates = {"HTTPRate": 1, "RPCRate": 2, "DNSRate": 0}
+    return {"Time": _START + 10 * step, "Term": term, "MemoryBytes": 2**26, **rates, **fields}
+
+
+def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: Cluster) -> None:
+    # An election, which a busy machine can cause, fails the reads of the leader.
+    tab.expected_failures = ["500"]
+    client = cluster.clients[0]
+    tab.open(client, "dc1/overview/server-status")
+    tab.expect_text(f"discovery {__version__}", "Any one zone may fail without harm.", "All keys are in the main group.")
+    expect(tab.page.get_by_role("link", name="Ranges", exact=True)).to_have_count(0)
+    backups, certificates = find_section(tab, "Last backup"), find_section(tab, "Certificates")
+    expect(backups.locator("p:not(.critical)")).to_have_text(re.compile(r"s1 saved [\d.]+ (Ki)?B"))
+    expect(backups.locator("p.critical")).to_have_text(re.compile(r"s2 saved .* 1 attempt has failed"))
+    expect(certificates.locator("p.warning")).to_contain_text(["s3 expires within a day. Renew it"])
+    expect(certificates.locator("p:not(.warning)")).to_contain_text(["s1 has 300 days left", "s2 has 300 days left"])
+
+    def create_range() -> Any:
+        client.status_of("POST", "/v1/operator/range/prefix/weak/", {"Replicas": 1})
+        return [each for each in client.http("GET", "/v1/operator/range/list")["Ranges"] if each["State"] == "healthy"]
+
+    (weak,) = until(create_range, "the range", timeout=120)
+    tab.expect_text(f"Any one zone but {weak['Replicas'][0]['Zone']} may fail", f"Its failure stops range {weak['ID']}")
+    tab.check_accessibility()
+    tab.page.get_by_role("link", name="Ranges", exact=True).click()
+    expect(tab.rows).to_have_text([re.compile(f"weak/ all keys.*{weak['Leader']} leads")])
+    tab.check_accessibility()
+    tab.page.set_viewport_size({"width": 320, "height": 640})
+    assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+def test_servers_without_interface_report_samples_and_failed_one_is_named(cluster: Cluster) -> None:
+    def read_reports() -> dict[str, Any]:
+        return {each["Name"]: each for each in cluster.clients[0].http("GET", "/v1/internal/ui/servers?samples")["Servers"]}
+
+    def has_all_figures() -> bool:
+        cluster.clients[0].put("key", b"value")
+        samples = [each["Samples"] for each in read_reports().values()]
+        leading = [each for own in samples for each in own if len(each.get("Followers", ())) == 2]
+        return all(samples) and any(each.keys() >= {"CommitTime", "DiskTime", "WriteTime"} for each in leading)
+
+    until(has_all_figures, "a sample with writes", timeout=120)
+    until(lambda: read_reports()["s3"]["Zone"], "the zone in the catalog")
+    cluster.servers[2].kill()
+    try:
+        report = until(read_reports, "the reports")["s3"]
+        assert (report["HasReplied"], report["Zone"], report["Samples"]) == (False, "__proto__", [])
+    finally:
+        cluster.servers[2].start()
+
+
+def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Agent) -> None:
+    slow = {"CommitTime": {"Mean": 12, "Max": 1500}, "Followers": {"b": 7}}
+    samples = {
+        "a": [build_sample(0, 4), build_sample(1, 5, **slow), build_sample(2, 5), build_sample(3, 5)],
+        "b": [build_sample(0, 4), build_sample(1, 4), build_sample(3, 5)],
+    }
+    servers = [{"Name": name, "HasReplied": True, "Samples": each} for name, each in samples.items()]
+    tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": servers}))
+    tab.open(shop, "dc1/overview/charts")
+    requests = find_section(tab, "Requests per second")
+    expect(requests).to_contain_text("From agents 4")
+    expect(find_section(tab, "Elections").get_by_role("img")).to_have_accessible_name(re.compile("^1 recorded"))
+    tab.tab_to(tab.page.get_by_label("Time of the values"))
+    for text in ("From agents 2", "Slowest 1.5 s on a"):
+        tab.press("ArrowLeft")
+        tab.expect_text(text)
+    tab.expect_text("Entries behind 7 on b")
+    tab.check_accessibility()
+    tab.open(shop, f"dc1/overview/charts?server=b&at={_START + 20}")
+    expect(requests).to_contain_text("From agents none")
+    tab.page.set_viewport_size({"width": 320, "height": 640})
+    assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+def test_features_that_are_off_have_one_line(tab: Tab, shop: Agent) -> None:
+    tab.open(shop, "dc1/overview/server-status")
+    tab.expect_text("The servers have no zones.", "No server makes backups.", "Root of the mesh has")
