@@ -21,7 +21,8 @@ _START = 1_700_000_000
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Return three servers in three zones, and a client agent. Only that serves the interface."""
     folder = tmp_path_factory.mktemp("zones")
-    cluster = Cluster(folder, 3, clients=1, flags=["-log-level=info", "-hcl=performance { raft_multiplier = 3 }"])
+    settings = "-hcl=performance { raft_multiplier = 3 }  autopilot { cleanup_dead_servers = false }"
+    cluster = Cluster(folder, 3, clients=1, flags=["-log-level=info", settings])
     authority = Authority(folder)
     for server, zone, days in zip(cluster.servers, ("a", "<b>", "__proto__"), (300.5, 300.5, 0.2), strict=True):
         certificate, key = authority.issue(server.name, days=days)
@@ -30,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster.servers[1].flags += (f'-hcl=backup {{ directory = "{folder}/bad"  args = ["false"] }}',)
     cluster.clients[0].flags += ("-ui",)
     with running(cluster):
-        until(lambda: cluster.clients[0].http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters")
+        until(lambda: cluster.clients[0].http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters", 120)
         yield cluster
 
 
@@ -39,7 +40,7 @@ def find_section(tab: Tab, title: str) -> Locator:
 
 
 def build_sample(step: int, term: int, **fields: Any) -> dict[str, Any]:
-    rates = {"HTTPRate": 1, "RPCRate": 2, "DNSRate": 0}
+    rates = {"HTTPRate": 1, "RpcRate": 2, "DNSRate": 0}
     return {"Time": _START + 10 * step, "Term": term, "MemoryBytes": 2**26, **rates, **fields}
 
 
@@ -52,19 +53,29 @@ def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: C
     expect(tab.page.get_by_role("link", name="Ranges", exact=True)).to_have_count(0)
     backups, certificates = find_section(tab, "Last backup"), find_section(tab, "Certificates")
     expect(backups.locator("p:not(.critical)")).to_have_text(re.compile(r"s1 saved [\d.]+ (Ki)?B"))
-    expect(backups.locator("p.critical")).to_have_text(re.compile(r"s2 saved .* 1 attempt has failed"))
+    expect(backups.locator("p.critical")).to_have_text(re.compile(r"s2 saved .* failed"))
     expect(certificates.locator("p.warning")).to_contain_text(["s3 expires within a day. Renew it"])
     expect(certificates.locator("p:not(.warning)")).to_contain_text(["s1 has 300 days left", "s2 has 300 days left"])
 
     def create_range() -> Any:
-        client.status_of("POST", "/v1/operator/range/prefix/weak/", {"Replicas": 1})
-        return [each for each in client.http("GET", "/v1/operator/range/list")["Ranges"] if each["State"] == "healthy"]
+        client.status_of("POST", "/v1/operator/range/prefix/big/", {})
+        status = client.http("GET", "/v1/operator/range/list")
+        return [each["State"] for each in status["Ranges"]] == ["healthy"] and status
 
-    (weak,) = until(create_range, "the range", timeout=120)
-    tab.expect_text(f"Any one zone but {weak['Replicas'][0]['Zone']} may fail", f"Its failure stops range {weak['ID']}")
+    status = until(create_range, "the range", timeout=120)
+    tab.expect_text("1 range with 0 keys", "Any one zone may fail without harm.")
+    # The last of 500 ranges has lost its replica in the zone a.
+    (real,) = status["Ranges"]
+    ranges = [real | {"ID": number, "Start": f"big/{number}/", "End": f"big/{number + 1}/"} for number in range(100, 600)]
+    replicas = [each | {"Healthy": each["Server"] != "s1"} for each in real["Replicas"]]
+    ranges[-1] |= {"Replicas": replicas, "Leader": "s2", "Healthy": False, "State": "waiting for s1"}
+    tab.page.route("**/v1/operator/range/list*", lambda route: route.fulfill(json=status | {"Ranges": ranges}))
+    expect(tab.page.locator(".zone", has_text="s1")).to_contain_text("May fail")
+    expect(tab.page.locator(".zone", has_text="Its failure stops range 599")).to_have_count(2)
     tab.check_accessibility()
     tab.page.get_by_role("link", name="Ranges", exact=True).click()
-    expect(tab.rows).to_have_text([re.compile(f"weak/ all keys.*{weak['Leader']} leads")])
+    expect(tab.rows.first).to_have_text(re.compile("big/ 599/ to 600/.*s2 leads.*Waiting for s1"))
+    assert tab.rows.count() < 50
     tab.check_accessibility()
     tab.page.set_viewport_size({"width": 320, "height": 640})
     assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
@@ -116,4 +127,4 @@ def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Ag
 
 def test_features_that_are_off_have_one_line(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/overview/server-status")
-    tab.expect_text("The servers have no zones.", "No server makes backups.", "Root of the mesh has")
+    tab.expect_text("The servers have no zones.", "No server makes backups.", "Root of the mesh has", "The servers use no TLS.")

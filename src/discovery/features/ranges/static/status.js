@@ -2,7 +2,8 @@
 import { Off } from "../../ui/static/components/parts.js";
 import { request, useLoad } from "../../ui/static/core/api.js";
 import { count, size } from "../../ui/static/core/format.js";
-import { html } from "../../ui/static/core/html.js";
+import { agent, html } from "../../ui/static/core/html.js";
+import { route } from "../../ui/static/core/router.js";
 
 const TARGET = "operator/range/list";
 const PAUSE_MS = 5000;
@@ -10,8 +11,13 @@ const NO_RANGES = { Prefixes: [], Ranges: [], Draining: [] };
 
 /** Return the query of the list. Without the tag of the servers there are no ranges, and a request would load the feature. */
 export function useRanges({ members, leader }) {
-  const isUsed = members.some((member) => member.Tags.ranges);
-  const query = useLoad(isUsed && leader ? TARGET : "", async (signal) => (await request("GET", TARGET, { signal })).data, PAUSE_MS);
+  // The members of other datacenters do not show that tag.
+  const isUsed = route.value.datacenter !== agent.datacenter || members.some((member) => member.Tags.ranges);
+  const query = useLoad(
+    isUsed && leader ? TARGET : "",
+    async (signal) => (await request("GET", TARGET, { signal })).data,
+    PAUSE_MS,
+  );
   return isUsed ? query : { ...query, data: NO_RANGES };
 }
 

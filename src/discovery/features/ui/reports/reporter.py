@@ -84,7 +84,9 @@ class Reporter:
 
 def _list_certificates(metrics: Metrics) -> Iterator[CertificateState]:
     for (file, subject), gauge in metrics.certificate_days_left.items():
-        yield CertificateState(file=file, subject=subject, days_left=gauge.value, action=metrics.certificate_actions[file, subject]())
+        yield CertificateState(
+            file=file, subject=subject, days_left=gauge.value, action=metrics.certificate_actions[file, subject]()
+        )
     if seconds_left := metrics.mesh_root_expiry.value:
         days_left = seconds_left / _DAY_SECONDS
         action = "rotate the root in the primary datacenter" if days_left < _MESH_ROOT_WARNING_DAYS else ""

@@ -10,9 +10,10 @@ function describeDays(days) {
 }
 
 /** `copies` are the same certificate, or certificates with the same name and days, on several servers. */
-function renderCertificate(copies) {
+function renderCertificate(copies, serverCount) {
   const [{ File, Subject, DaysLeft, Action }] = copies;
-  const servers = listNames(copies.map(({ server }) => server));
+  const servers =
+    serverCount > 1 && copies.length === serverCount ? "all servers" : listNames(copies.map(({ server }) => server));
   const name = Subject.match(/(?:^|,)CN=([^,]+)/)?.[1] ?? (Subject || "A certificate");
   return html`
     <${Statement} state=${!Action ? "passing" : DaysLeft > 0 ? "warning" : "critical"}>
@@ -23,8 +24,9 @@ function renderCertificate(copies) {
 
 export function Certificates({ reports }) {
   const all = reports.flatMap(({ Name, Certificates }) => Certificates.map((each) => ({ ...each, server: Name })));
-  if (!all.length) return html`<${Off} text="The servers use no TLS. Create certificates with" setting="discovery tls" />`;
   all.sort((a, b) => a.DaysLeft - b.DaysLeft || a.server.localeCompare(b.server));
   const identify = ({ File, Subject, DaysLeft, Action }) => [Subject, Math.floor(DaysLeft), Action && File].join();
-  return [...Map.groupBy(all, identify).values()].map(renderCertificate);
+  const lines = [...Map.groupBy(all, identify).values()].map((copies) => renderCertificate(copies, reports.length));
+  if (all.some(({ File }) => File)) return lines;
+  return html`${lines}<${Off} text="The servers use no TLS. Create their certificates with" setting="discovery tls" />`;
 }

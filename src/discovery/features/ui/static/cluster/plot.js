@@ -73,7 +73,7 @@ export function Plot({ chart, times, position, label, onPoint }) {
   const element = useRef(null);
   const plot = useRef(null);
   useLayoutEffect(() => {
-    plot.current = new uPlot(buildOptions(element.current, chart, onPoint), [[], ...chart.lines.map(() => [])], element.current);
+    plot.current = uPlot(buildOptions(element.current, chart, onPoint), [[], ...chart.lines.map(() => [])], element.current);
     const redraw = () => plot.current.setSize({ width: element.current.clientWidth, height: HEIGHT });
     const observer = new ResizeObserver(redraw);
     const scheme = matchMedia("(prefers-color-scheme: dark)");

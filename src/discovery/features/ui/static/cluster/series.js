@@ -23,7 +23,7 @@ const CHARTS = [
     format: decimal,
     floor: 4,
     lines: [
-      { label: "From agents", measure: total("RPCRate") },
+      { label: "From agents", measure: total("RpcRate") },
       { label: "HTTP", measure: total("HTTPRate") },
       { label: "DNS", measure: total("DNSRate") },
     ],

@@ -1,4 +1,7 @@
-/** @file Which zones may fail. A group is a Raft group: `{name, voters}`, each voter with the `id` of a server and `isHealthy`. */
+/**
+ * @file Which zones may fail.
+ * A group is a Raft group: `{name, voters}`, each voter with the `id` of a server and `isHealthy`.
+ */
 
 /** Return the groups that would have no majority without these servers. */
 export function findStopped(groups, serverIds) {

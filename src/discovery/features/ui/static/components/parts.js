@@ -6,7 +6,7 @@ const listParts = (slot) =>
   Object.entries(agent.features).flatMap(([feature, { parts }]) => (parts?.[slot] ?? []).map((part) => ({ ...part, feature })));
 
 /** Return the parts of a slot as entries for `Tabs`. A tab with `filterLabel` wants the input for the parameter `filter`. */
-export const partTabs = (slot) => listParts(slot).map(({ id, label, filterLabel }) => ({ id, label, filterLabel }));
+export const partTabs = listParts;
 
 /** The parts of a slot, or only the one with `id`. They receive all other properties. */
 export function Parts({ slot, id, ...props }) {

@@ -7,7 +7,7 @@ export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 
 /** Return the program and release of a member. Our release 0.2.0 and Consul gossip only Consul's version. */
 export const describeRelease = (tags) =>
-  (tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`);
+  tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`;
 
 /** Return the members of the datacenter. Of other datacenters, an agent knows at most the servers. */
 async function readMembers(signal) {

@@ -14,7 +14,7 @@ import { link } from "../core/router.js";
 
 await loadStyle(import.meta.resolve("../cluster/cluster.css"));
 
-function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
+function ClusterHeadline({ leader, servers: allServers, voters, quorum, tolerance, lastContact }) {
   const servers = count(voters.length, "server");
   if (!leader) {
     const answering = voters.filter((server) => server.answers).length;
@@ -29,7 +29,7 @@ function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
   const spare = ["No server", "One more server"][tolerance] ?? `${tolerance} more servers`;
   return html`
     <${Headline} title="Cluster" bold="${leader.id} leads." text=" ${spare} may fail without harm.">
-      Writes need ${quorum} of ${servers}.
+      Writes need ${quorum} of ${servers}${allServers.length > voters.length && " with a vote"}.
     <//>`;
 }
 
