@@ -24,7 +24,7 @@ function renderCertificate(copies, serverCount) {
 
 export function Certificates({ reports }) {
   const all = reports.flatMap(({ Name, Certificates }) => Certificates.map((each) => ({ ...each, server: Name })));
-  all.sort((a, b) => a.DaysLeft - b.DaysLeft || a.server.localeCompare(b.server));
+  all.sort((a, b) => Math.floor(a.DaysLeft) - Math.floor(b.DaysLeft) || a.server.localeCompare(b.server));
   const identify = ({ File, Subject, DaysLeft, Action }) => [Subject, Math.floor(DaysLeft), Action && File].join();
   const lines = [...Map.groupBy(all, identify).values()].map((copies) => renderCertificate(copies, reports.length));
   if (all.some(({ File }) => File)) return lines;
