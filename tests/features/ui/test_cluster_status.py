@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Return three servers in three zones, and a client agent. Only that serves the interface."""
     folder = tmp_path_factory.mktemp("zones")
     settings = "-hcl=performance { raft_multiplier = 3 }  autopilot { cleanup_dead_servers = false }"
-    cluster = Cluster(folder, 3, clients=1, flags=["-log-level=info", settings])
+    cluster = Cluster(folder, 3, clients=1, flags=[settings])
     authority = Authority(folder)
     for server, zone, days in zip(cluster.servers, ("a", "<b>", "__proto__"), (300.5, 300.5, 0.2), strict=True):
         certificate, key = authority.issue(server.name, days=days)
@@ -32,6 +32,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster.clients[0].flags += ("-ui",)
     with running(cluster):
         until(lambda: cluster.clients[0].http("GET", "/v1/operator/autopilot/state")["FailureTolerance"], "three voters", 120)
+        # The client agent causes this without any request of a page.
+        until(lambda: all("recording metrics" in server.log() for server in cluster.servers), "the servers to record", 180)
         yield cluster
 
 

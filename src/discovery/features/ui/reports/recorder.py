@@ -22,6 +22,7 @@ class Recorder:
 
     async def run(self) -> None:
         """Record until cancelled."""
+        self._server.log.debug("recording metrics for the web interface")
         while True:
             await self._server.metrics.wait_for_window()
             self.record(time.time())
