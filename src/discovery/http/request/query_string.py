@@ -15,7 +15,7 @@ _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
     "logjson", "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
-    "stale", "status-times", "wan", "with-start",
+    "samples", "stale", "status-times", "wan", "with-start",
 })  # fmt: skip
 """Parameters that are on or off."""
 _LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
