@@ -47,7 +47,8 @@ class Reporter:
         if not request.forwarded and time.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
             self._forwarded_at = time.monotonic()
             forwarded, others = replace(request, forwarded=True), self._server.find_other_servers()
-            await asyncio.gather(*(self._call(other.id, schema.INTERNAL_START_RECORDING, forwarded) for other in others))
+            calls = [self._call(other.id, schema.INTERNAL_START_RECORDING, forwarded) for other in others]
+            await asyncio.gather(*calls)
         return Empty()
 
     async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
