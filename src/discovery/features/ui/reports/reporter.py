@@ -46,10 +46,11 @@ class Reporter:
         # Thousands of client agents may serve the interface.
         if not request.forwarded and time.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
             self._forwarded_at = time.monotonic()
-            forwarded, others = replace(request, forwarded=True), self._server.find_other_servers()
-            calls = [self._call(other.id, schema.INTERNAL_START_RECORDING, forwarded) for other in others]
-            await asyncio.gather(*calls)
+            await asyncio.gather(*(self._forward_start(other.id) for other in self._server.find_other_servers()))
         return Empty()
+
+    async def _forward_start(self, server_id: ServerId) -> None:
+        await self._call(server_id, schema.INTERNAL_START_RECORDING, schema.StartRecordingRequest(forwarded=True))
 
     async def _call(self, server_id: ServerId, method: Method[Request, Reply], request: Request) -> Reply | None:
         """Return the reply of another server, or None if it has failed, is too slow or refuses the request."""
