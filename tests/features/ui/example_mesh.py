@@ -122,5 +122,5 @@ def fill_mesh(agent: Agent) -> None:
         registrations.append(gateway)
     register(agent, *registrations)
     intentions = [{"Kind": "service-intentions", "Name": name, "Sources": sources} for name, sources in _INTENTIONS.items()]
-    for entry in (*_ROUTING, *_GATEWAYS, *intentions):
-        agent.http("PUT", "/v1/config", entry)
+    for body in (*_ROUTING, *_GATEWAYS, *intentions):
+        agent.http("PUT", "/v1/config", body)
