@@ -29,8 +29,8 @@ function Summary({ name, topology: { Callers, Upstreams, Proxies, Kind, Gateway 
   const problems = [
     callers.length && `${nameAll(callers)} may not call ${name}.`,
     denied.length && `${name} may not call ${nameAll(denied)}.`,
-    failing.length &&
-      `${failing.length > 1 ? "The upstreams" : "The upstream"} ${nameAll(failing)} ${failing.length > 1 ? "are" : "is"} critical.`,
+    failing.length === 1 && `The upstream ${nameAll(failing)} is critical.`,
+    failing.length > 1 && `The upstreams ${nameAll(failing)} are critical.`,
   ].filter(Boolean);
   const calm = Proxies || Kind || Gateway ? "No connection shown here has a problem." : `There is no proxy of ${name} to show.`;
   const hasWarning = Upstreams.some((upstream) => upstream.Status === "warning");

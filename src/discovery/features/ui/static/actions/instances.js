@@ -50,10 +50,11 @@ export async function deregister(instances, all) {
     run: () => send("PUT", "catalog/deregister-everywhere", { Node: node, ServiceID: id }),
   });
   const sidecars = instances.flatMap((instance) => instance.sidecars);
+  const companions = sidecars.length ? " and their sidecars" : "";
   confirmAction({
     ...(await describeRemoval(instances, all)),
     title: `Deregister ${nameInstances(instances)}?`,
-    text: `These instances${sidecars.length ? " and their sidecars" : ""} leave the catalog and DNS now, and their agents remove them too.`,
+    text: `These instances${companions} leave the catalog and DNS now, and their agents remove them too.`,
     verb: `Deregister ${count(instances.length, "instance")}`,
     isDestructive: true,
     steps: () => [...instances.map(toStep), ...sidecars.map(toStep).map(acceptUnknown)],
