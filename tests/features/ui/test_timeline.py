@@ -11,6 +11,7 @@ from tests.cluster.agents import Agent
 
 from .browser import Tab
 from .example import TIMEOUT_OUTPUT, instance, register
+from .example_mesh import PROXY_OUTPUT, sidecar
 from .past import DAY, HOUR, MINUTE, Past
 
 _DAY = r"(\d+ \w+ )?"
@@ -82,6 +83,20 @@ def test_timeline_shows_new_maintenance_of_an_unusual_name(tab: Tab, past: Past)
     tab.page.get_by_role("slider").press("PageUp")
     expect(tab.page.locator(".timeline-moment")).to_contain_text(re.compile("was in maintenance.*New disk"))
     past.agent.http("PUT", "/v1/catalog/deregister", {"Node": row["Node"], "ServiceID": row["Service"]["ID"]})
+
+
+def test_failed_sidecar_counts_for_its_instance(tab: Tab, past: Past) -> None:
+    rows = [instance("meshed", number) for number in (1, 2)]
+    rows += [sidecar(rows[0]), sidecar(rows[1], status="critical")]
+    register(past.agent, *rows)
+    tab.open(past.agent, "dc1/services/meshed?period=hour")
+    expect(tab.page.locator(".timeline")).to_contain_text(re.compile("Critical for .* 1 of 2 instances"))
+    tab.page.get_by_role("slider").press("PageUp")
+    expect(tab.page.locator(".timeline-moment")).to_contain_text(PROXY_OUTPUT)
+    tab.page.get_by_role("link", name="sidecar of meshed-2").first.click()
+    expect(tab.page.locator(".timeline-moment")).to_contain_text("meshed-2 was critical.")
+    for row in rows:
+        past.agent.http("PUT", "/v1/catalog/deregister", {"Node": row["Node"], "ServiceID": row["Service"]["ID"]})
 
 
 def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> None:

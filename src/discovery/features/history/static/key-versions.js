@@ -9,6 +9,7 @@ import { route, setParams, withParams } from "../../ui/static/core/router.js";
 import { Lines } from "../../ui/static/keys/lines.js";
 import { parentFolder } from "../../ui/static/keys/requests.js";
 import { compareValues, describeValue } from "../../ui/static/keys/values.js";
+import { describeGap } from "./gaps.js";
 import { useVersions } from "./key-requests.js";
 
 await loadStyle(import.meta.resolve("./key-versions.css"));
@@ -87,7 +88,7 @@ function Version({ version, previous, isPresent, isOpen, onToggle, onRollBack })
 
 const renderGap = (gap) => html`
   <li class="version-gap quiet">
-    Gap from ${formatTime(gap.StartTime)} to ${formatTime(gap.EndTime)}: versions may be missing (<code>${gap.Reason}</code>).
+    Gap from ${formatTime(gap.StartTime)} to ${formatTime(gap.EndTime)}: versions may be missing. ${describeGap(gap.Reason)}
   </li>`;
 
 function Versions({ page, entry, params, onRollBack }) {

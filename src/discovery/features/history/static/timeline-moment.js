@@ -7,26 +7,16 @@ import { compareStates, STATES, stateWords } from "../../ui/static/core/health.j
 import { html, useState } from "../../ui/static/core/html.js";
 import { checkState, evaluateChecks } from "../../ui/static/core/instances.js";
 import { link, route, useKeys, withParams } from "../../ui/static/core/router.js";
+import { describeGap } from "./gaps.js";
 import { findChange } from "./timeline-chart.js";
 import { encodeTime, findAt, ownerKey, parseTime } from "./timeline-segments.js";
+import { readSidecarRows } from "./timeline-sidecars.js";
 import { formatTime, pastPredicate } from "./timeline-text.js";
 
 const PAGE_SIZE = 20;
 const MAX_NAMES = 6;
 /** Time without a further selection before the checks are read, because a key that is held selects many moments. */
 const SETTLE_MS = 120;
-
-const GAP_CAUSES = {
-  not_started: "The history begins later.",
-  agent_down: "The recording agent was stopped.",
-  no_servers: "The recording agent had no contact to the servers.",
-  snapshot: "The state was replaced by a snapshot.",
-  too_many_changes: "There were too many changes.",
-  disk_full: "The disk of the history was full.",
-  file_error: "The history could not be written.",
-  permission_denied: "The token of the history lacked a permission.",
-  size_limit: "The history has reached its size limit.",
-};
 
 /** Return the latest row of each check that existed at the moment. */
 async function readChecks(target, signal) {
@@ -53,25 +43,28 @@ function describeInstances(instances, checks) {
   return `${count(instances.length, "instance")}: ${shares.join(", ")}.`;
 }
 
-function renderOwner({ Node, ServiceName, ServiceID }) {
+function renderOwner({ Node, ServiceName, ServiceID, OfSidecar }) {
   if (!ServiceID) return html`<a class="link" href=${link("nodes", Node)}>node ${Node}</a>`;
   const moment = Object.fromEntries(["period", "until", "at"].map((name) => [name, route.value.params.get(name)]));
   const address = withParams(moment, link("services", ServiceName, "instances", Node, ServiceID, "health-checks"));
-  return html`<a class="link" href=${address} title="On ${Node}">${ServiceID}</a>`;
+  return html`<a class="link" href=${address} title="On ${Node}">${OfSidecar && "sidecar of "}${ServiceID}</a>`;
 }
 
 /** Checks with the same state and output. `isInstance`: all belong to one instance, so they are named by their IDs. */
 function CheckGroup({ checks, isInstance }) {
   const [limit, setLimit] = useState(MAX_NAMES);
   const [{ state, Output, Time, Action }] = checks;
-  const renderId = (check) => html`<span>${check.CheckID}${!check.ServiceID && " of the node"}</span>`;
+  const renderId = (check) =>
+    html`<span>${check.CheckID}${!check.ServiceID && " of the node"}${check.OfSidecar && " of the sidecar"}</span>`;
   const since = Action === "found" ? "at least since" : checks.length > 1 ? "the first since" : "since";
-  const more = checks.length - limit;
+  const byOwner = Map.groupBy(checks, (check) => `${ownerKey(check.Node, check.ServiceID)} ${check.OfSidecar}`);
+  const named = isInstance ? checks : [...byOwner.values()].map(([first]) => first);
+  const more = named.length - limit;
   return html`
     <article>
       <div class="timeline-names">
         <${Shape} state=${state} /><b class=${state === "passing" ? "quiet" : state}>${state}</b>
-        ${checks.slice(0, limit).map(isInstance ? renderId : renderOwner)}
+        ${named.slice(0, limit).map(isInstance ? renderId : renderOwner)}
         ${more > 0 && html`<button class="link" onClick=${() => setLimit(Infinity)}>and ${number(more)} more</button>`}
         <span class="quiet">${since} ${formatTime(parseTime(Time), true)}</span>
       </div>
@@ -91,7 +84,7 @@ function CheckGroups({ checks, isInstance }) {
 }
 
 /** `filter` has the query parameters that select the service or the instance. */
-export function Moment({ timeline, filter, at, onSelect }) {
+export function Moment({ timeline, filter, sidecars, at, onSelect }) {
   const { state } = findAt(timeline.segments, at);
   const instances = timeline.instances.filter(({ segments }) => findAt(segments, at).state !== "absent");
   const isKnown = state !== "gap" && state !== "absent";
@@ -99,11 +92,17 @@ export function Moment({ timeline, filter, at, onSelect }) {
   // Checks of nodes are found only for the spelling with which the service was registered.
   const params = { ...filter, service: instances[0]?.name, since: time, until: time, agent: timeline.recorder, limit: 2000 };
   const target = isKnown && `history/checks?${new URLSearchParams(params)}&with-start&node-checks`;
-  const query = useLoad(target, (signal) => readChecks(target, signal));
+  async function load(signal) {
+    const { "service-id": _, ...scope } = params;
+    const readSidecar = (service) =>
+      readChecks(`history/checks?${new URLSearchParams({ ...scope, service })}&with-start`, signal);
+    return (await Promise.all([readChecks(target, signal), readSidecarRows(sidecars, instances, readSidecar)])).flat();
+  }
+  const query = useLoad(target, load);
   useKeys({ Escape: () => onSelect() });
 
   function describe() {
-    if (state === "gap") return `Not recorded. ${GAP_CAUSES[findAt(timeline.gaps, at).reason] ?? ""}`;
+    if (state === "gap") return `Not recorded. ${describeGap(findAt(timeline.gaps, at).reason)}`;
     if (state === "absent") return filter.node ? "The instance was not registered." : "No instance was registered.";
     return query.data && describeInstances(instances, query.data);
   }

@@ -84,7 +84,8 @@ function evaluateService(countOpen) {
 }
 
 function toPeriod(row) {
-  const isPartial = row.Count > 1 && ["maintenance", "deregistered"].includes(row.State);
+  // The maintenance of a sidecar hides no problem of its instance either.
+  const isPartial = (row.Count > 1 || row.OfSidecar) && ["maintenance", "deregistered"].includes(row.State);
   return {
     row,
     start: parseTime(row.StartTime),

@@ -2,11 +2,13 @@
 import { Off } from "../../ui/static/components/parts.js";
 import { now, read, useLoad } from "../../ui/static/core/api.js";
 import { capitalize, listNames } from "../../ui/static/core/format.js";
+import { PROBLEMS } from "../../ui/static/core/health.js";
 import { agent, html, loadStyle, useRef } from "../../ui/static/core/html.js";
 import { setParams } from "../../ui/static/core/router.js";
 import { Chart } from "./timeline-chart.js";
 import { Moment } from "./timeline-moment.js";
 import { buildTimeline, encodeTime, parseTime, SECOND } from "./timeline-segments.js";
+import { listSidecars, readSidecarRows } from "./timeline-sidecars.js";
 import { describeTimeline } from "./timeline-text.js";
 
 await loadStyle(import.meta.resolve("./timeline.css"));
@@ -18,13 +20,25 @@ const POLL_MS = 3000;
 const PAUSE_FACTOR = 10;
 const MAX_PAUSE_MS = 10_000;
 
+/** Return the periods in which the sidecars of the instances in `health` had problems. */
+function readSidecarProblems(health, sidecars, params, signal) {
+  const registered = health.Rows.filter((row) => row.State === "registered");
+  const instances = registered.map((row) => ({ node: row.Node, name: row.ServiceName, id: row.ServiceID }));
+  return readSidecarRows(sidecars, instances, async (service) => {
+    const { Rows } = await read(`history/health?${new URLSearchParams({ ...params, service, agent: health.Node })}`, signal);
+    return Rows.filter((row) => PROBLEMS.includes(row.State));
+  });
+}
+
 /** Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history. */
-async function readTimeline(filter, length, until, signal) {
+async function readTimeline(filter, sidecars, length, until, signal) {
   const from = (until || now() * 1000) - length;
   const period = { since: encodeTime(from), ...(until && { until: encodeTime(until) }) };
   const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
   if (health.Unreachable) throw new Error(`No history is available from ${listNames(health.Unreachable)}.`);
   if (!health.Node) return null;
+  const scope = { ...period, ...(filter.node && { node: filter.node }) };
+  health.Rows.push(...(await readSidecarProblems(health, sidecars, scope, signal)));
   const gaps = await read(`history/gaps?${new URLSearchParams({ ...period, agent: health.Node, limit: "10000" })}`, signal);
   // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
   const times = [health.Start, ...health.Rows.map((row) => row.EndTime || row.StartTime)];
@@ -32,14 +46,14 @@ async function readTimeline(filter, length, until, signal) {
   return buildTimeline(health, gaps.Rows, { from, to, isLive: !until });
 }
 
-function useTimeline(filter, length, until) {
-  const key = JSON.stringify([filter, length, until]);
+function useTimeline(filter, sidecars, length, until) {
+  const key = JSON.stringify([filter, sidecars, length, until]);
   const last = useRef({ key: "", pauseMs: 0 });
   async function load(signal) {
     const pauseMs = last.current.key === key ? Math.min(MAX_PAUSE_MS, last.current.pauseMs) : 0;
     if (pauseMs) await new Promise((resolve) => setTimeout(resolve, pauseMs));
     const started = performance.now();
-    const timeline = await readTimeline(filter, length, until, signal);
+    const timeline = await readTimeline(filter, sidecars, length, until, signal);
     last.current = { key, pauseMs: timeline ? (performance.now() - started) * PAUSE_FACTOR : MAX_PAUSE_MS };
     return timeline;
   }
@@ -68,11 +82,11 @@ function Summary({ query: { data, error } }) {
 }
 
 /** `filter` has the query parameters that select the service or the instance. */
-function TimelineView({ filter, params }) {
+function TimelineView({ filter, sidecars, params }) {
   const period = PERIODS.has(params.get("period")) ? params.get("period") : USUAL_PERIOD;
   const requested = parseTime(params.get("at"));
   const until = findEnd(parseTime(params.get("until")), requested, PERIODS.get(period));
-  const query = useTimeline(filter, PERIODS.get(period), until);
+  const query = useTimeline(filter, sidecars, PERIODS.get(period), until);
   const timeline = query.data;
   if (timeline === null) return html`<${Off} text="For a timeline, add to a server:" setting='history { retention = "30d" }' />`;
 
@@ -91,12 +105,13 @@ function TimelineView({ filter, params }) {
         <div class="timeline-periods" role="group" aria-label="Period">${[...PERIODS.keys()].map(renderPeriod)}</div>
       </div>
       <div class="timeline-frame">${timeline && html`<${Chart} timeline=${timeline} at=${at} onSelect=${select} />`}</div>
-      ${at > 0 && html`<${Moment} timeline=${timeline} filter=${filter} at=${at} onSelect=${select} />`}
+      ${at > 0 && html`<${Moment} timeline=${timeline} filter=${filter} sidecars=${sidecars} at=${at} onSelect=${select} />`}
     </section>`;
 }
 
 /** `node` and `instanceId` select one instance of the service `name`. */
-export default function Timeline({ name, node, instanceId, params }) {
+export default function Timeline({ name, node, instanceId, instances, params }) {
   const filter = { service: name, ...(node && { node, "service-id": instanceId }) };
-  return html`<${TimelineView} key=${JSON.stringify(filter)} filter=${filter} params=${params} />`;
+  const sidecars = listSidecars(instances);
+  return html`<${TimelineView} key=${JSON.stringify(filter)} filter=${filter} sidecars=${sidecars} params=${params} />`;
 }

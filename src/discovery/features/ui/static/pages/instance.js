@@ -42,7 +42,9 @@ export default function Instance({ segments: [name, ...rest], params }) {
 
   function renderPage(instances) {
     const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
-    const top = html`<${Parts} slot="instance-top" name=${name} node=${node} instanceId=${id} params=${params} />`;
+    const top = html`
+      <${Parts} slot="instance-top" name=${name} node=${node} instanceId=${id} instances=${instance ? [instance] : []}
+        params=${params} />`;
     if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />${top}`;
     const tabs = [
       { id: "checks", label: "Checks", total: instance.checks.length },

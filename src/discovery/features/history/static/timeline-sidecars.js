@@ -1,0 +1,30 @@
+/** @file Rows of sidecars as rows of their instances. The history does not record which instance a proxy serves. */
+import { unique } from "../../ui/static/core/format.js";
+import { ownerKey } from "./timeline-segments.js";
+
+/** Each name needs a request. The sidecars of a service usually have only one. */
+const MAX_NAMES = 3;
+
+/** Return the service `names` of the present sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance. */
+export function listSidecars(instances) {
+  const names = unique(instances.flatMap(({ sidecars }) => sidecars.map(({ name }) => name)));
+  const owners = instances.flatMap(({ id, sidecars }) => sidecars.map((sidecar) => [ownerKey(sidecar.node, sidecar.id), id]));
+  return { names: names.slice(0, MAX_NAMES), owners };
+}
+
+/**
+ * Return the rows of the sidecars, with the names of their instances. A sidecar that is gone is recognized by its default ID.
+ * @param {{names: string[], owners: [string, string][]}} sidecars
+ * @param {{node: string, name: string, id: string}[]} instances
+ * @param {(service: string) => Promise<any[]>} readRows
+ */
+export async function readSidecarRows({ names, owners }, instances, readRows) {
+  const ownerIds = new Map(owners);
+  const byKey = new Map(instances.map((instance) => [ownerKey(instance.node, instance.id), instance]));
+  const rows = (await Promise.all(names.map(readRows))).flat();
+  return rows.flatMap((row) => {
+    const id = ownerIds.get(ownerKey(row.Node, row.ServiceID)) ?? /^(.+)-sidecar-proxy$/s.exec(row.ServiceID)?.[1];
+    const owner = id && byKey.get(ownerKey(row.Node, id));
+    return owner ? [{ ...row, ServiceName: owner.name, ServiceID: owner.id, OfSidecar: true }] : [];
+  });
+}
