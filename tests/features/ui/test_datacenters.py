@@ -88,3 +88,22 @@ def test_reads_and_writes_go_to_selected_datacenter(tab: Tab, agent: Agent, tmp_
         assert [url.rpartition("&")[2] for method, url in tab.requests if method != "GET"] == ["dc=dc2"]
         # Queries of an open page would fail when the remote server stops.
         tab.open(agent, "settings")
+
+
+def test_intention_in_secondary_datacenter_uses_index_of_primary(tab: Tab, agent: Agent, tmp_path: Path) -> None:
+    flags = ("-dev", "-log-level=info", '-hcl=primary_datacenter = "dc1"')
+    target = "/v1/config/service-intentions/stock"
+    with run_agent(tmp_path, "first", *flags) as primary:
+        for number in range(100):  # The datacenters must not give the entry the same index.
+            assert primary.put(f"key-{number}", b"")
+        sources = [{"Name": "till", "Peer": "east", "Action": "deny"}]
+        primary.http("PUT", "/v1/config", {"Kind": "service-intentions", "Name": "stock", "Sources": sources})
+        with run_agent(tmp_path, "second", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}") as secondary:
+            until(lambda: secondary.http("GET", target), "the replication of the entry")
+            tab.open(secondary, "dc2/intentions")
+            tab.button("Edit").click()
+            tab.dialog.get_by_label("Connections").select_option("allow")
+            tab.button("Review").click()
+            tab.confirm("Save")
+            assert primary.http("GET", target)["Sources"][0]["Action"] == "allow"
+            tab.open(agent, "settings")

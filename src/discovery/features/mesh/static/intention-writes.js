@@ -4,6 +4,7 @@
  */
 import { path, request, send } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
+import { findPrimary } from "./entries/requests.js";
 
 const isSameName = (a, b) => a.toLowerCase() === b.toLowerCase();
 const toSourceName = ({ SourceName, SourcePeer, SourceSamenessGroup }) => ({
@@ -27,14 +28,15 @@ export const needsEntry = ({ SourceName, DestinationName, SourcePeer, SourceSame
 async function writeEntry(intention, sources, fields = {}, exists = true) {
   const name = intention.DestinationName;
   const target = path`config/service-intentions/${name}`;
-  const entry = exists ? await send("GET", target) : { Kind: "service-intentions", Name: name, Sources: [], ModifyIndex: 0 };
+  const empty = { Kind: "service-intentions", Name: name, Sources: [], ModifyIndex: 0 };
+  const entry = (exists && (await request("GET", target, { params: { dc: await findPrimary(empty) } })).data) || empty;
   const others = entry.Sources.filter((source) => !isSameSource(source, toSourceName(intention)));
   const body = { ...entry, ...fields, Sources: [...others, ...sources] };
   const params = { cas: entry.ModifyIndex };
   const { data } = await (body.Sources.length
     ? request("PUT", "config", { body, params })
     : request("DELETE", target, { params }));
-  if (!data) throw new Error(`The intentions of ${name} have changed meanwhile. Try again, in the primary datacenter.`);
+  if (!data) throw new Error(`The intentions of ${name} have changed meanwhile. Try again.`);
 }
 
 export const removeIntention = (intention) =>

@@ -31,6 +31,10 @@ async function check(target, body) {
 export const checkWrite = (text) => check("config-entries/validate", toBytes(text));
 export const checkDeletion = ({ Kind, Name }) => check("config-entries/validate?delete", { Kind, Name });
 
+/** Return the datacenter that executes the writes of an entry. Only its indexes are valid for compare-and-set. */
+export const findPrimary = async ({ Kind, Name }) =>
+  (await send("PUT", "config-entries/validate?delete", { Kind, Name })).Datacenter;
+
 /** Execute a checked change. Return false if the entry has changed since the check. */
 export const writeEntry = ({ stored }, text) => send("PUT", `config?cas=${stored.index}`, toBytes(text));
 export const deleteEntry = ({ Kind, Name, stored }) => send("DELETE", path`config/${Kind}/${Name}?cas=${stored.index}`);
