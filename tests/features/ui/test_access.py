@@ -39,6 +39,14 @@ def test_empty_list_without_token_claims_nothing(tab: Tab, protected: Agent) -> 
     expect(tab.page.locator(".empty")).to_have_text("Without a token, you see only what service:read allows. Log in")
 
 
+def test_mesh_and_etcd_without_token_claim_nothing(tab: Tab, protected: Agent) -> None:
+    tab.open(protected, "dc1/intentions")
+    expect(tab.sentence).to_have_text("There are no intentions to show.")
+    tab.expected_failures = ["403"]
+    tab.press("g", "e")
+    tab.expect_text("This page needs acl:write.", "etcd { enabled = true }")
+
+
 def test_action_without_permission_names_missing_rule(tab: Tab, protected: Agent) -> None:
     secret = create_token(protected, "web", _READ + ' service "web" { policy = "write" }')
     tab.open(protected, "dc1/services/payments")

@@ -1,9 +1,9 @@
 /** @file Requests, addresses and parts that the pages of etcd share. */
-import { Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
+import { ErrorNotice, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
 import { Off } from "../../ui/static/components/parts.js";
 import { read, useLoad } from "../../ui/static/core/api.js";
 import { count, duration } from "../../ui/static/core/format.js";
-import { html } from "../../ui/static/core/html.js";
+import { agent, html } from "../../ui/static/core/html.js";
 import { link, withParams } from "../../ui/static/core/router.js";
 
 const POLL_MS = 5000;
@@ -43,6 +43,13 @@ export function EtcdPage({ query, children: renderData }) {
   const off = html`
     <${Headline} title="etcd" text="etcd's API is off." />
     <${Off} text="Enable it on the servers with" setting="etcd { enabled = true }" />`;
+  // The servers do not tell such a token whether the API is on.
+  if (query.error?.status === 403 && agent.hasAcls) {
+    return html`
+      <${Headline} title="etcd" text="This page needs acl:write." />
+      <${Off} text="It also needs etcd's API, which is off unless the servers have" setting="etcd { enabled = true }" />
+      <${ErrorNotice} query=${{ ...query, data: undefined }} />`;
+  }
   return html`<${Loaded} query=${query}>${(data) => (data.Enabled ? renderData(data) : off)}<//>`;
 }
 

@@ -6,7 +6,7 @@ import { Empty, FilterInput, Headline, Loaded, Tabs } from "../../ui/static/comp
 import { useWatch } from "../../ui/static/core/api.js";
 import { count, number } from "../../ui/static/core/format.js";
 import { filterRows } from "../../ui/static/core/health.js";
-import { html, loadStyle, useMemo } from "../../ui/static/core/html.js";
+import { agent, html, loadStyle, useMemo } from "../../ui/static/core/html.js";
 import { link, navigate, setParams, withParams } from "../../ui/static/core/router.js";
 import { Entry, NewEntry } from "./entries/entry.js";
 import { describeKind } from "./entries/kinds.js";
@@ -38,11 +38,12 @@ function EntryList({ entries, params }) {
   const open = () => navigate(withParams({ kind }, link("config", "create")));
   const create = { label: "New entry", shortcut: "n", kind: "main", run: open };
   const renderKind = (name) => html`<option value=${name}>${name} (${number(byKind.get(name)?.length ?? 0)})</option>`;
+  const subject = rows.length ? count(rows.length, "entry configures", "entries configure") : "No entry configures";
   const advice = html`
     <${Empty} text="Create one here, or from a file:" command=${cli("config write", "web.hcl")} needs="service:read" />`;
   return html`
     <${Headline} title="Configuration" actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}
-      text="${rows.length ? count(rows.length, "entry configures", "entries configure") : "No entry configures"} the mesh.">
+      text=${agent.hasAcls ? `The token may read ${count(rows.length, "entry", "entries")}.` : `${subject} the mesh.`}>
       Entries set protocols, routing, gateways and intentions.
     <//>
     <${Tabs} tabs=${PAGES} current="config" href=${link}>

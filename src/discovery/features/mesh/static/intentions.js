@@ -4,7 +4,7 @@ import { createIntention, IntentionList } from "./intention-list.js";
 import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
-import { html } from "../../ui/static/core/html.js";
+import { agent, html } from "../../ui/static/core/html.js";
 import { link, withParams } from "../../ui/static/core/router.js";
 
 export default function Intentions({ params }) {
@@ -28,8 +28,10 @@ export default function Intentions({ params }) {
     const subject = intentions.length
       ? count(intentions.length, "intention decides", "intentions decide")
       : "No intention decides";
+    const mayBeHidden = agent.hasAcls && !intentions.length;
+    const sentence = mayBeHidden ? "There are no intentions to show." : `${subject} which services may connect.`;
     return html`
-      <${Headline} title="Intentions" text="${subject} which services may connect."
+      <${Headline} title="Intentions" text=${sentence}
         actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}>
         The first one that matches applies. Without a match, the default policy does.${scope.some(Boolean) && scopeNotice}
       <//>
