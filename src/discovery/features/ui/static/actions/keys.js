@@ -1,5 +1,5 @@
 /** @file Actions on a key or a folder. They affect only the keys that their dialog lists. */
-import { encodeJson } from "../core/api.js";
+import { encodeKeys } from "../core/api.js";
 import { count } from "../core/format.js";
 import { keyLink, navigate } from "../core/router.js";
 import { deleteEntries, isFolder, parentFolder, readEntries, writeEntry } from "../keys/requests.js";
@@ -11,7 +11,7 @@ const MAX_COMMANDS = 200;
 /** Download the keys in the format of `discovery kv export`. */
 export async function exportKeys(key) {
   const entries = (await readEntries(key)).map(({ Key, Flags, Value }) => ({ key: Key, flags: Flags, value: Value ?? "" }));
-  const href = URL.createObjectURL(new Blob([encodeJson(entries, "\t"), "\n"], { type: "application/json" }));
+  const href = URL.createObjectURL(new Blob([encodeKeys(entries, "\t"), "\n"], { type: "application/json" }));
   Object.assign(document.createElement("a"), { href, download: `${key.split("/").findLast(Boolean) ?? "keys"}.json` }).click();
   URL.revokeObjectURL(href);
 }

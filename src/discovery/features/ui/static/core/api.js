@@ -29,7 +29,8 @@ export const now = () => Date.now() + clockOffsetMs;
 /** Failed request. The message is the text of the API. The status is 0 if there was no response. */
 export class ApiError extends Error {
   constructor(message, request, status) {
-    super(message);
+    // Each agent that forwards a request adds this prefix.
+    super(message.replace(/^(rpc error making call: )+/, ""));
     this.request = request;
     this.status = status;
   }
@@ -55,9 +56,17 @@ function takePreloaded(url) {
 /** Template tag that escapes the inserted values for a URL. */
 export const path = (strings, ...values) => String.raw(strings, ...values.map(encodeURIComponent));
 
+/** Endpoints that return keys. Elsewhere, a property named `Flags` belongs to the user. */
+const KEY_TARGETS = /^(kv\/|txn$|history\/kv\?)/;
+
 // The flags of a key have 64 bits, which a number cannot hold. They are strings inside the interface.
-const parseJson = (text) => JSON.parse(text.replace(/"Flags": ?(\d+)/g, '"Flags":"$1"'));
-export const encodeJson = (value, indent = "") => JSON.stringify(value, null, indent).replace(/("[Ff]lags": ?)"(\d+)"/g, "$1$2");
+const parseJson = (text, target) =>
+  JSON.parse(KEY_TARGETS.test(target) ? text.replace(/"Flags": ?(\d+)/g, '"Flags":"$1"') : text);
+
+/** Return JSON for keys or their operations, with the flags as numbers. */
+export const encodeKeys = (keys, indent = "") => JSON.stringify(keys, null, indent).replace(/("[Ff]lags": ?)"(\d+)"/g, "$1$2");
+
+const encodeJson = (body, target) => (KEY_TARGETS.test(target) ? encodeKeys(body) : JSON.stringify(body));
 
 /**
  * Send a request to the current datacenter. The data of a missing object is null.
@@ -83,7 +92,7 @@ export async function request(method, target, { body, params, signal, secret = t
     method,
     signal: signal ? AbortSignal.any([signal, leaveSignal]) : leaveSignal,
     headers: secret ? { "X-Consul-Token": secret } : {},
-    body: body === undefined || body instanceof Uint8Array ? body : encodeJson(body),
+    body: body === undefined || body instanceof Uint8Array ? body : encodeJson(body, target),
     cache: "no-store",
     // The agent redirects `a//b` to `a/b`, which is a different key.
     redirect: "error",
@@ -94,7 +103,7 @@ export async function request(method, target, { body, params, signal, secret = t
   leaveSignal.throwIfAborted();
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
-  return { data: text ? parseJson(text) : null, text, headers: response.headers, size: text.length };
+  return { data: text ? parseJson(text, target) : null, text, headers: response.headers, size: text.length };
 }
 
 /** Read from any server, which also works without a leader. */
