@@ -82,11 +82,15 @@ def test_edit_of_remote_source_and_metadata_leaves_local_source(tab: Tab, agent:
     tab.rows.filter(has_text="till of peer east").get_by_role("button", name="Edit").click()
     tab.dialog.get_by_label("Connections").select_option("allow")
     tab.button("Add metadata").click()
-    tab.fill("Key", "owner")
-    tab.fill("Value", "<ops>")
+    tab.fill("Key", "flags")  # Only the flags of keys are numbers.
+    tab.fill("Value", "123")
+    with tab.page.expect_event("dialog") as question:
+        tab.page.once("dialog", lambda asked: asked.dismiss())
+        tab.press("Escape")
+    assert question.value.message == "Discard your unsaved changes?"
     tab.button("Review").click()
     tab.expect_text("This also becomes the metadata of 1 other intention for stock")
     tab.confirm("Save")
     entry = read_entry(agent, "stock")
     assert {source.get("Peer"): source["Action"] for source in entry["Sources"]} == {None: "deny", "east": "allow"}
-    assert entry["Meta"] == {"owner": "<ops>"}
+    assert entry["Meta"] == {"flags": "123"}

@@ -62,11 +62,18 @@ export function showText(title, text) {
   openDialog(() => html`<${Dialog} title=${title}><${Code} text=${text} /><${CloseButton} /><//>`);
 }
 
-export function Dialog({ title, kind, children }) {
+/** `mayClose` decides whether Escape closes the dialog. */
+export function Dialog({ title, kind, mayClose = () => true, children }) {
   const element = useRef(null);
   useLayoutEffect(() => element.current.showModal(), []);
+  function cancel(event) {
+    if (mayClose()) closeDialog();
+    else if (event.cancelable) event.preventDefault();
+    // Browsers let a page refuse only the first of several presses.
+    else element.current.addEventListener("close", () => element.current?.showModal(), { once: true });
+  }
   return html`
-    <dialog ref=${element} class=${kind} aria-labelledby="dialog-title" onCancel=${closeDialog}>
+    <dialog ref=${element} class=${kind} aria-labelledby="dialog-title" onCancel=${cancel}>
       <h2 id="dialog-title">${title}</h2>
       ${children}
     </dialog>`;

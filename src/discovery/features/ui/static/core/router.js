@@ -24,6 +24,13 @@ export const unsavedPage = new Store("");
 
 export const confirmDiscard = () => !unsavedPage.value || confirm("Discard your unsaved changes?");
 
+export function useUnsavedWarning(hasChanges) {
+  useLayoutEffect(() => {
+    unsavedPage.set(hasChanges ? location.href : "");
+    return () => unsavedPage.set("");
+  }, [hasChanges]);
+}
+
 /** Return the address of a page in the current datacenter. */
 export const link = (...segments) => toPath([route.value.datacenter, ...segments]);
 

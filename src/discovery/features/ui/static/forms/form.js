@@ -2,6 +2,7 @@
 import { closeDialog, Dialog, notify, openDialog } from "../components/dialog.js";
 import { runAction } from "../core/action.js";
 import { html, useLayoutEffect, useRef, useState } from "../core/html.js";
+import { confirmDiscard, useUnsavedWarning } from "../core/router.js";
 import { compareTexts } from "../keys/diff.js";
 import { Lines } from "../keys/lines.js";
 
@@ -49,6 +50,7 @@ function FormDialog({ title, noun, original, draft: initial, Fields, toFields, p
   const element = useRef(null);
   const isOpen = useRef(true);
   useLayoutEffect(() => () => (isOpen.current = false), []);
+  useUnsavedWarning(JSON.stringify(draft) !== JSON.stringify(initial));
   const isDangerous = review && (review.hasConflict || !original);
   // If the user may not expect the replacement, the safe button has the focus, so that a repeated key press replaces nothing.
   useLayoutEffect(() => {
@@ -95,7 +97,7 @@ function FormDialog({ title, noun, original, draft: initial, Fields, toFields, p
     ? html`<${Review} noun=${noun} isNew=${!original} review=${review} />`
     : html`<${Fields} draft=${draft} onChange=${setDraft} isNew=${!original} />`;
   return html`
-    <${Dialog} title=${title} kind="form">
+    <${Dialog} title=${title} kind="form" mayClose=${confirmDiscard}>
       <form ref=${element} onSubmit=${submit}>
         ${content}
         <div class="critical" role="alert">

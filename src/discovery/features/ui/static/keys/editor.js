@@ -3,7 +3,7 @@ import { Actions, Button, rule } from "../components/actions.js";
 import { notify } from "../components/dialog.js";
 import { count } from "../core/format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../core/html.js";
-import { confirmDiscard, unsavedPage } from "../core/router.js";
+import { confirmDiscard, unsavedPage, useUnsavedWarning } from "../core/router.js";
 import { restoreLineEnds, toDraft } from "./diff.js";
 import { KeyHeader, Lines } from "./lines.js";
 import { isFolder, readEntries, writeEntry } from "./requests.js";
@@ -82,13 +82,6 @@ function useConditionalWrite(entry, name, onSaved) {
   }
   const save = (content) => (saving.current ??= write(content).finally(() => (saving.current = null)));
   return { base, stored, conflict, save };
-}
-
-export function useUnsavedWarning(hasChanges) {
-  useLayoutEffect(() => {
-    unsavedPage.set(hasChanges ? location.href : "");
-    return () => unsavedPage.set("");
-  }, [hasChanges]);
 }
 
 /** Editor for `entry`. If its key is a folder, the user names a new key. `onClose` receives the name after saving. */
