@@ -3,6 +3,7 @@ import { number, size } from "../core/format.js";
 
 export const STEP_SECONDS = 10;
 const SPAN_SECONDS = 3600;
+const MIN_SPAN_SECONDS = 600;
 
 const decimal = (value) => (value >= 100 ? number(Math.round(value)) : String(Number(value.toPrecision(2))));
 const milliseconds = (value) => (value >= 1000 ? `${decimal(value / 1000)} s` : `${decimal(value)} ms`);
@@ -63,14 +64,16 @@ const CHARTS = [
   { title: "Delay of the event loop", format: milliseconds, floor: 10, lines: timing("LoopDelay") },
 ];
 
-/** Return each step of the last hour with the samples of all servers, the number of elections and the lag of each follower. */
+/** Return each recorded step with the samples of all servers, the number of elections and the lag of each follower. */
 function listMoments(servers) {
   const samples = servers.flatMap(({ Name, Samples }) => Samples.map((sample) => ({ ...sample, server: Name })));
   const byTime = Map.groupBy(samples, (sample) => sample.Time);
   const end = Math.max(...byTime.keys());
+  const recorded = end - Math.min(...byTime.keys()) + STEP_SECONDS;
+  const span = Math.min(SPAN_SECONDS, Math.max(MIN_SPAN_SECONDS, recorded));
   let term = 0;
-  return Array.from({ length: SPAN_SECONDS / STEP_SECONDS }, (_, step) => {
-    const time = end - SPAN_SECONDS + (step + 1) * STEP_SECONDS;
+  return Array.from({ length: span / STEP_SECONDS }, (_, step) => {
+    const time = end - span + (step + 1) * STEP_SECONDS;
     const found = byTime.get(time) ?? [];
     // Each election has a term of its own. So it counts once, even if its winner has restarted since.
     const previousTerm = term;

@@ -51,7 +51,7 @@ function NodeView({ name, tab, catalog, checks }) {
     { id: "health-checks", label: "Checks", total: checks.length },
     { id: "service-instances", label: "Instances", total: instances.length },
     { id: "lock-sessions", label: "Sessions and locks" },
-    { id: "history", label: "History" },
+    { id: "history", label: "Changes" },
   ];
   const current = tabs.some(({ id }) => id === tab) ? tab : "health-checks";
   return html`

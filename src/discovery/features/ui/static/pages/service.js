@@ -131,7 +131,7 @@ function ServiceView({ name, tab, instances, params }) {
     { id: "instances", label: "Instances", total: instances.length, filterLabel: "Filter by node, tag or metadata" },
     { id: "tags", label: "Tags and metadata" },
     ...partTabs("service-tab"),
-    { id: "history", label: "History" },
+    { id: "history", label: "Changes" },
   ];
   const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
   return html`
