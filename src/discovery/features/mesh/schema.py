@@ -189,9 +189,9 @@ class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
 class ConfigEntryLocation(Record, frozen=True, kw_only=True):
     """Entry that a request would change, and the datacenter that would execute it. Only its indexes are valid for `cas`."""
 
-    kind: str = always("")
-    name: str = always("")
-    datacenter: str = always("")
+    kind: str = always(str)
+    name: str = always(str)
+    datacenter: str = always(str)
 
 
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
