@@ -348,6 +348,15 @@ def test_range_locks_only_with_a_copy_and_the_main_group_takes_none(groups: tupl
     assert list(main.store.sessions.table.rows) == [SESSION.id]
 
 
+def test_copy_that_a_move_brings_after_the_check_of_a_lock_does_not_count(groups: tuple[Group, Group]) -> None:
+    main, target = groups
+    Transfer(main, target, OUT).finish()
+    assert SESSION.id in target.store.sessions.table.rows
+    assert "try again" in target.expect_error(s.WithSessions([], c.KV("lock", "v/a", session=SESSION.id)))
+    assert target.entry("v/a").session == ""
+    assert target.apply(s.WithSessions([SESSION], c.KV("lock", "v/a", session=SESSION.id))) is True
+
+
 def test_own_starts_the_remaining_lock_delays() -> None:
     _, target = create_groups()
     chunk = s.Chunk(start=s.Cursor(), end=s.Cursor(None), is_last=True, delays=[s.LockDelay("v/a", 3)])

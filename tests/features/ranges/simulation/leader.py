@@ -133,7 +133,7 @@ async def _write(network: Network, group: Group, write: c.KV | c.Txn) -> Any:
         await admitted
     command = write if group.id == MAIN else await sessions.prepare_locks(Leader(network, group), write)
     # This is `LockDelays.is_delayed` in virtual time.
-    for lock in sessions.list_locks(write):
+    for lock in s.list_locks(write):
         if group.store.kv.owner is not None:
             group.store.kv.owner.check_write("unlock", lock.key, None)
         if group.delays.get(lock.key, 0) > network.environment.now:

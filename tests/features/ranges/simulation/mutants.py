@@ -116,7 +116,7 @@ async def _compare_after_changes_only(leader: GroupLeader) -> None:
 
 
 async def _prepare_without_holders(leader: GroupLeader, command: c.KV | c.Txn) -> Any:
-    ids: Sequence[str] = [lock.session for lock in sessions.list_locks(command)]
+    ids: Sequence[str] = [lock.session for lock in s.list_locks(command)]
     living = await _end_missing(leader, ids) if ids else IndexedSessions()
     return s.WithSessions(living.sessions, command)
 

@@ -7,7 +7,7 @@ consistent read that starts after the range has learned the id proves that: any 
 from collections.abc import Collection
 from typing import Final
 
-from discovery.features.ranges.schema import EndSession, WithSessions
+from discovery.features.ranges.schema import EndSession, WithSessions, list_locks
 from discovery.model import commands as c
 from discovery.model.identifiers import fold
 from discovery.model.requests import IndexedSessions
@@ -65,11 +65,3 @@ async def _end_missing(leader: GroupLeader, ids: Collection[str]) -> IndexedSess
         if session_id in leader.store.sessions.table.rows:
             await leader.propose(leader.group, EndSession(session_id))
     return living
-
-
-def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
-    """Return the operations of a write that acquire a lock."""
-    if isinstance(command, c.KV):
-        return [command] if command.op == "lock" else []
-    entries = (op.kv.dir_ent for op in command.request.ops if op.kv is not None and op.kv.verb == "lock")
-    return [c.KV("lock", entry.key, entry.value, session=entry.session) for entry in entries]

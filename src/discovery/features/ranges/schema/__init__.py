@@ -267,6 +267,14 @@ class WithSessions(msgspec.Struct, array_like=True, tag=71, frozen=True):
     command: c.KV | c.Txn
 
 
+def list_locks(command: c.KV | c.Txn) -> list[c.KV]:
+    """Return the operations of a write that acquire a lock."""
+    if isinstance(command, c.KV):
+        return [command] if command.op == "lock" else []
+    entries = (op.kv.dir_ent for op in command.request.ops if op.kv is not None and op.kv.verb == "lock")
+    return [c.KV("lock", entry.key, entry.value, session=entry.session) for entry in entries]
+
+
 class EndSession(msgspec.Struct, array_like=True, tag=72, frozen=True):
     """Removal of a range's copy of a session, and release of its locks. The main group ignores it."""
 

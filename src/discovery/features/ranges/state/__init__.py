@@ -14,6 +14,7 @@ from discovery.features.ranges.schema.spans import Ownership
 from discovery.model import commands as c
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.feature import Schema
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import Session
 from discovery.state.database import Database
@@ -185,8 +186,13 @@ class State(FeatureState):
 
     def _write_with_sessions(self, command: s.WithSessions) -> Steps[bool | TxnOutcome]:
         core, write = self._core, command.command
-        for session in () if self.ownership.is_main else command.sessions:
-            store_copy(core, session)
+        if not self.ownership.is_main:
+            ended = {fold(lock.session) for lock in s.list_locks(write)} - {session.id for session in command.sessions}
+            if any(session_id in core.sessions.table.rows for session_id in ended):
+                # A move or another lock has brought this copy after the leader's check. The next attempt ends it first.
+                raise Moved("the copy of an ended session has just arrived, try again")
+            for session in command.sessions:
+                store_copy(core, session)
         if isinstance(write, c.Txn):
             return (yield from apply_txn(core.kv, core.catalog, core.changes, write.request))
         result = core.kv.apply(write)
