@@ -58,7 +58,7 @@ def test_command_tags_never_change() -> None:
         "Etcd": 19, "VaultCaChange": 20, "AgentCommandChange": 130, "ReplicationStart": 131,
         "SetTable": 60, "Publish": 61, "Begin": 62, "Load": 63, "Freeze": 64, "Abort": 65,
         "Release": 66, "Own": 67, "Drop": 68, "RaiseIndex": 69, "DeletePart": 70, "WithSessions": 71,
-        "EndSession": 72, "SetMaxSize": 73, "Retire": 74, "RemoveRetired": 75,
+        "EndSession": 72, "SetMaxSize": 73, "Retire": 74, "RemoveRetired": 75, "Reconcile": 76,
     }  # fmt: skip
 
 

@@ -39,9 +39,9 @@ TIME: Final = r'"20\d\d-[^"]+"'
 
 OWN_NAMES: Final = re.compile(
     r"(AgentCommand|Etcd|History|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|Status\.(Bootstrap|Delays|Leave|ReadIndex)|"
-    r"Internal\.("
-    r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServiceHealth|ServiceSummaries|TokenUse|"
-    r"Usage|WriteAccess)"
+    r"ConfigEntry\.(Names|Validate)|Internal\.("
+    r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
+    r"StartRecording|TokenUse|Topology|Usage|WriteAccess)"
 )
 """Methods that no release of Consul has."""
 LATER_NAMES: Final = {"Operator.AutopilotState", "Operator.TransferLeader", "Operator.Usage"}
