@@ -14,6 +14,7 @@ from discovery.features.ranges.process.manager import ProcessManager
 from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.raft.messages import Entry, EntryKind
+from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
 from tests.server.rig import start_cluster
@@ -81,6 +82,19 @@ async def test_directory_without_its_log_counts_as_lost(rig: Rig) -> None:
     assert await rig.reconcile() == ({KEY: False}, [ReplicaReport(id=REPLICA, lost=True)])
     with pytest.raises(FileNotFoundError):
         rig.directories.require(*KEY)
+
+
+def test_emptied_log_is_damaged_unless_the_replica_is_still_being_created(tmp_path: Path) -> None:
+    directories = Directories(tmp_path)
+    directories.create(*KEY)
+    for path in directories.require(*KEY).iterdir():
+        path.write_bytes(b"")
+    for _restart in range(2):
+        with pytest.raises(CorruptLog, match="lost its content"):
+            directories.require(*KEY)
+    # A crash in `create` leaves the same files.
+    directories.create(*KEY)
+    assert directories.require(*KEY) == directories.locate(*KEY)
 
 
 @pytest.mark.parametrize(("next_id", "is_confirmed", "remains"), [(3, True, False), (3, False, True), (2, True, True)])

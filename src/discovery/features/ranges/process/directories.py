@@ -13,8 +13,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
-from discovery.storage.log import LogStore
+from discovery.storage.log import OWNER, LogStore
 from discovery.telemetry import fields
 
 from .addresses import raft_id
@@ -46,6 +47,10 @@ class Directories:
         directory = self.locate(range_id, replica_id)
         if not (directory / LOG_FILE).exists():
             raise FileNotFoundError(errno.ENOENT, "the Raft log is missing", str(directory))
+        with closing(LogStore(directory / LOG_FILE)) as log_store:
+            # `create` stored the owner before the replica was marked as started. An emptied file opens like a new log.
+            if log_store.get_meta(OWNER) is None:
+                raise CorruptLog(log_store.path, None, "it has lost its content")
         return directory
 
     def create(self, range_id: int, replica_id: int) -> None:
