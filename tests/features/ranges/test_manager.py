@@ -106,6 +106,15 @@ async def test_only_a_confirmed_later_table_deletes_a_directory(
     assert await rig.reconcile() == ({KEY: True} if remains else {}, [])
 
 
+async def test_replica_that_a_recovery_drops_keeps_its_directory_until_the_end(rig: Rig) -> None:
+    rig.directories.create(*KEY)
+    survivor = RangeReplica(id=3, server="other", started=True)
+    for recovery, directories in ((survivor.id, {KEY: True}), (0, {})):
+        rig.table = RangeTable(next_id=4, ranges=(Range(id=RANGE, prefix="a/", replicas=(survivor,), recovery=recovery),))
+        assert await rig.reconcile() == (directories, [])
+    rig.assign.assert_not_called()
+
+
 async def test_new_replica_does_not_inherit_the_log_of_another_cluster(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     path = rig.directories.locate(*KEY) / LOG_FILE
     with closing(LogStore(path)) as log_store:

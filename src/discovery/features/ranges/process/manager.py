@@ -139,14 +139,16 @@ class ProcessManager:
     def _plan_changes(self, table: RangeTable, found: dict[Key, bool]) -> tuple[list[Key], list[Key]]:
         """Return the replicas whose directories are to be created, and those whose directories are to be deleted.
 
-        The controller removes a replica from the table after the leader of its range has removed it.
+        The controller removes a replica from the table after the leader of its range has removed it. A recovery does not wait
+        for that, so the other copies of its range stay until it has succeeded.
         """
         own = self._list_own(table)
         self._prepared &= own.keys()
         listed = {each.id for row in table.ranges for each in row.replicas}
+        recovering = {row.id for row in table.ranges if row.recovery}
         return (
             [key for key, each in own.items() if not each.started and not (key in self._prepared and found.get(key))],
-            [key for key in found if key[1] not in listed and key[1] < table.next_id],
+            [key for key in found if key[1] not in listed and key[1] < table.next_id and key[0] not in recovering],
         )
 
     async def _confirm_table(self) -> bool:
