@@ -15,7 +15,7 @@ _REPEAT_FRACTION: Final = 8
 
 
 class SplitPoint:
-    """`key` is the result of the last search. It is empty if the range is small enough, or has only one key group."""
+    """`key` is the result of the last search. It is empty if the range is small enough, or cannot be split."""
 
     def __init__(self, group: RangeGroup) -> None:
         self._group = group
@@ -39,5 +39,8 @@ class SplitPoint:
             if not self.key and not self._has_warned:
                 self._has_warned = True
                 values = fields(range=group.range_id, size_bytes=state.size, split_size_bytes=prefix.split_size)
-                group.log.warning("range is above the split size, but stays whole because it has one key group", extra=values)
+                group.log.warning(
+                    "range is above the split size, but stays whole: it has one key group, or their names are too long",
+                    extra=values,
+                )
         await asyncio.sleep(_CHECK_SECONDS)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from discovery.features.ranges.schema import RangedPrefix, RangeTable
 from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
-from discovery.features.ranges.schema.spans import key_group
+from discovery.features.ranges.schema.spans import MAX_BOUNDARY_BYTES, is_too_long, key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
@@ -15,7 +15,6 @@ from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix, 
 from .survey import RangeView, ServerView, Survey, count_spare_voters
 
 REPLICA_COUNTS: Final = (3, 5, 7)
-MAX_PREFIX_BYTES: Final = 512
 MAX_DEPTH: Final = 8
 MAX_BOUNDARIES: Final = 64
 MIN_SPLIT_SIZE: Final = 64 << 10
@@ -161,8 +160,8 @@ def _list_missing_ranges(table: RangeTable) -> list[int]:
 
 
 def _validate_text(name: str) -> None:
-    if len(name.encode(errors="replace")) > MAX_PREFIX_BYTES:
-        raise InvalidRequest(f"Prefix is too long: it may have {MAX_PREFIX_BYTES} bytes")
+    if is_too_long(name):
+        raise InvalidRequest(f"Prefix is too long: it may have {MAX_BOUNDARY_BYTES} bytes")
     if not name.isprintable():
         raise InvalidRequest(f"Invalid prefix {name!r}: it must have only printable characters")
 

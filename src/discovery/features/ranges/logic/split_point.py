@@ -3,19 +3,22 @@
 from collections.abc import Iterable
 
 from discovery.features.ranges.schema import RangedPrefix
-from discovery.features.ranges.schema.spans import key_group
+from discovery.features.ranges.schema.spans import is_too_long, key_group
 from discovery.features.ranges.state.owner import entry_size
 from discovery.model.records import DirEntry
 from discovery.state.tables import Steps
 
 
 def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: RangedPrefix) -> Steps[str]:
-    """Return the start of the key group that is nearest to the middle of `size` bytes of rows. Empty: they are one group."""
+    """Return the start of the key group that is nearest to the middle of `size` bytes of rows.
+
+    Empty: they are one group, or the names of all further groups are too long for a boundary.
+    """
     below, previous, best, best_distance = 0, "", "", size
     for chunk in chunks:
         for entry in chunk:
             group = key_group(prefix.prefix, prefix.depth, entry.key)
-            if previous and group != previous:
+            if previous and group != previous and not is_too_long(group):
                 distance = abs(2 * below - size)
                 if distance >= best_distance:
                     return best

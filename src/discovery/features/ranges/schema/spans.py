@@ -10,6 +10,7 @@ from discovery.model.records import Record
 
 MAIN: Final = 0
 """Id of the main group. Every other group has the id of its range."""
+MAX_BOUNDARY_BYTES: Final = 512
 
 
 class Span(Record, frozen=True, order=True):
@@ -76,6 +77,11 @@ def key_group(prefix: str, depth: int, key: str) -> str:
         if not end:
             return key
     return key[:end]
+
+
+def is_too_long(boundary: str) -> bool:
+    """Return whether a range must not start at a key. Each change of the table writes all of them to the main group's log."""
+    return len(boundary.encode(errors="replace")) > MAX_BOUNDARY_BYTES
 
 
 def is_within_key_group(prefix: str, depth: int, tree: str) -> bool:
