@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
+from discovery.features.ranges.backups.restore import _add_staged
 from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.schema.spans import span_of
 from discovery.model.errors import InvalidRequest, NotFound
 
 from .placement_model import Model, choose_split_key
@@ -215,6 +217,20 @@ def test_ranges_that_have_no_servers_yet_count_towards_the_limit(monkeypatch: py
         declarations.set_boundary(model.survey, "tenants/c/", is_kept=True)
     model.settle()
     assert (len(model.table.ranges), list_blocked_prefixes(model.survey)) == (4, [])
+
+
+def test_restore_counts_only_its_own_ranges_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "MAX_REPLICAS_PER_PROCESS", 1)
+    model = start("abc", "a/", "b/")
+    saved = [(RangedPrefix(prefix=name), span_of(name)) for name in ("a/", "b/", "c/")]
+    model.table = _add_staged(saved[:2], model.survey)
+    model.settle()
+    assert [(view.row.phase, view.is_settled) for view in model.survey.list_ranges()] == [("", True)] * 2 + [("staged", True)] * 2
+    with pytest.raises(InvalidRequest, match=r"3 ranges, which exceed the limit .* raise ranges\.processes"):
+        _add_staged(saved, model.survey)
+    lose(model, "s3")
+    with pytest.raises(InvalidRequest, match="needs 3 running servers"):
+        _add_staged(saved, model.survey)
 
 
 def test_split_beyond_the_limit_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.features.ranges.controller.duty import Controller
-from discovery.features.ranges.logic.actions import add_range, put_range
+from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
@@ -161,16 +161,29 @@ async def _wait_until(is_done: Callable[[], bool]) -> None:
 
 
 def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> RangeTable:
-    """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`."""
-    table = replace(survey.table, ranges=tuple(row for row in survey.table.ranges if row.phase != STAGED))
+    """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`.
+
+    They are placed as if the present ranges were gone. Otherwise a cluster above half its limit could not restore its own backup.
+    """
+    table = replace(survey.table, ranges=())
+    servers = len(list_candidates(dataclasses.replace(survey, table=table), ()))
     for prefix, span in ranges:
         if (added := add_range(dataclasses.replace(survey, table=table), prefix)) is None:
+            if servers < prefix.replicas:
+                problem = (
+                    f'the ranged prefix "{prefix.prefix}", which needs {prefix.replicas} running servers that are not drained: '
+                    "add servers"
+                )
+            else:
+                problem = (
+                    f"{len(ranges)} ranges, which exceed the limit of {MAX_REPLICAS_PER_PROCESS} replicas in each range process: "
+                    "raise ranges.processes, add servers"
+                )
             raise InvalidRequest(
-                f'the snapshot has the ranged prefix "{prefix.prefix}", which needs {prefix.replicas} running servers that are '
-                'not drained: add servers, or restore only keys with "snapshot restore -only". Nothing was changed.'
+                f'the snapshot has {problem}, or restore only keys with "snapshot restore -only". Nothing was changed.'
             )
         table = put_range(added, replace(added.ranges[-1], span=span, phase=STAGED))
-    return table
+    return replace(table, ranges=(*(row for row in survey.table.ranges if row.phase != STAGED), *table.ranges))
 
 
 def _clear_phase(range_id: int, survey: Survey) -> RangeTable:
