@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from discovery.features.ranges.logic import declarations
+from discovery.features.ranges.logic.deadlines import Deadlines
 from discovery.features.ranges.logic.membership import Step, choose_member_change
 from discovery.features.ranges.logic.placement import choose_action, choose_new_leader
 from discovery.features.ranges.logic.prefixes import list_small_neighbours
@@ -15,6 +16,8 @@ from discovery.features.ranges.schema import Range, RangedPrefix, RangeReplica, 
 from discovery.features.ranges.schema.control import CreateRequest, MemberReport, ReplicaReport
 from discovery.features.ranges.state.table import publish_move
 from discovery.model.records import DirEntry
+
+REPAIR_SECONDS = 300.0
 
 
 @dataclass
@@ -47,7 +50,10 @@ class Model:
         """Server of each replica that has its data."""
         self.caught_up: set[int] = set()
         self.reports: dict[int, ReplicaReport] = {}
-        self.overdue: set[int] = set()
+        self.broken: set[str] = set()
+        """Servers that are up, but neither create nor report replicas."""
+        self.now = 0.0
+        self.deadlines = Deadlines()
         self.needless_boundaries: set[str] = set()
         self.sizes: dict[str, int] = {}
         """Size of each key's value."""
@@ -67,7 +73,10 @@ class Model:
 
     @property
     def survey(self) -> Survey:
-        return Survey(self.table, self.servers, self.reports, self.overdue, self.needless_boundaries)
+        deadlines = self.deadlines
+        return Survey(
+            self.table, self.servers, self.reports, deadlines.overdue, self.needless_boundaries, deadlines.avoided_until
+        )
 
     def list_holders(self, position: int = 0) -> list[str]:
         return sorted(each.server for each in self.table.ranges[position].replicas)
@@ -76,7 +85,10 @@ class Model:
         return [each for row in self.table.ranges for each in row.replicas]
 
     def is_running(self, replica_id: int) -> bool:
-        return replica_id in self.directories and self.servers[self.directories[replica_id]].is_up
+        return replica_id in self.directories and self._is_working(self.directories[replica_id])
+
+    def _is_working(self, name: str) -> bool:
+        return self.servers[name].is_up and name not in self.broken
 
     def has_majority(self, group: Group) -> bool:
         voters = [each for each, votes in group.members.items() if votes]
@@ -94,9 +106,10 @@ class Model:
                 return
         raise AssertionError(f"placement does not converge: {self.events[-10:]}")
 
-    def let_repair_time_pass(self) -> None:
+    def let_repair_time_pass(self, seconds: float = REPAIR_SECONDS) -> None:
         self.report()
-        self.overdue = {each.id for each in self.list_replicas() if each.id not in self.reports}
+        self.now += seconds
+        self.report()
 
     def let_merge_time_pass(self) -> None:
         neighbours = (list_small_neighbours(self.survey, prefix) for prefix in self.table.prefixes)
@@ -106,7 +119,7 @@ class Model:
         """Create and delete directories, and let learners catch up."""
         for row in self.table.ranges:
             for replica in row.replicas:
-                if self.servers[replica.server].is_up and not replica.started:
+                if self._is_working(replica.server) and not replica.started:
                     self.directories[replica.id] = replica.server
                     if replica.id == row.founder:
                         self.groups.setdefault(row.id, Group({replica.id: True}))
@@ -167,9 +180,9 @@ class Model:
                         size=size,
                         split_key=split_key,
                     )
-                elif replica.started and self.servers[replica.server].is_up:
+                elif replica.started and self._is_working(replica.server):
                     self.reports[replica.id] = ReplicaReport(id=replica.id, lost=True)
-        self.overdue -= self.reports.keys()
+        self.deadlines.update(self.survey, self.now, REPAIR_SECONDS)
 
     def _measure(self, row: Range) -> tuple[int, str]:
         keys = sorted(key for key in self.sizes if row.span and key in row.span)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.features.ranges.backups.restore import _add_staged
+from discovery.features.ranges.backups.restore import WAIT_SECONDS, _add_staged
 from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
@@ -104,6 +104,46 @@ def test_replica_returns_to_a_zone_that_was_lost() -> None:
     model.set_up("s3", True)
     model.settle()
     assert sorted(model.servers[each].zone for each in model.list_holders()) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("zones", ["abcab", "abcabc", "     "])
+@pytest.mark.parametrize("name", ["s1", "s2", "s3"])
+def test_server_that_cannot_run_replicas_is_avoided_for_an_hour(zones: str, name: str) -> None:
+    model = start(zones)
+    model.broken = {name}
+    model.settle()
+    repair(model)
+    for prefix in ("a/", "b/", "c/"):
+        model.create(prefix)
+    model.let_repair_time_pass(3500)
+    model.settle()
+    assert {each.state for each in status.build_list(model.survey).ranges} == {"healthy"}
+    assert model.survey.replica_counts[name] == 0
+    model.broken = set()
+    repair(model)
+    assert model.survey.replica_counts[name] > 0
+
+
+def test_avoided_servers_take_turns_if_there_is_no_other() -> None:
+    model = start("abcd")
+    model.broken = {"s3", "s4"}
+    for _ in range(4):
+        repair(model)
+    model.broken = {"s3"}
+    for _ in range(2):
+        repair(model)
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s4"], "healthy")
+
+
+def test_repeated_restore_avoids_the_server_that_failed_it() -> None:
+    model, saved = Model("abcd"), [(RangedPrefix(prefix="a/"), span_of("a/"))]
+    model.broken = {"s1"}
+    model.table = _add_staged(saved, model.survey)
+    model.settle()
+    model.let_repair_time_pass(WAIT_SECONDS - 1)
+    model.deadlines.reset()
+    model.table = _add_staged(saved, model.survey)
+    assert model.list_holders() == ["s2", "s3", "s4"]
 
 
 def test_server_receives_one_snapshot_at_a_time() -> None:
@@ -387,6 +427,9 @@ def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> 
         for name, server in model.servers.items():
             model.servers[name] = server._replace(is_up=True, is_leaving=False)
             model.table = declarations.set_draining(model.survey, name, is_draining=False)
+        model.settle()
+        # A server that was too slow to create a replica is avoided for an hour.
+        model.let_repair_time_pass(3600)
         model.settle()
         check_final_placement(model)
 

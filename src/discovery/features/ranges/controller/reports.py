@@ -4,6 +4,7 @@ import asyncio
 import time
 from typing import Final
 
+from discovery.features.ranges.logic.deadlines import Deadlines
 from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
@@ -15,8 +16,6 @@ from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 
 _MIN_TIMEOUT_SECONDS: Final = 3.0
-_MIN_OPEN_SECONDS: Final = 60.0
-"""Time that a running server gets to start a range process and load a replica, however short `repair_after` is."""
 
 
 class Reports:
@@ -27,9 +26,7 @@ class Reports:
         self._round = asyncio.Lock()
         self._servers: dict[str, ServerView] = {}
         self._replicas: dict[int, ReplicaReport] = {}
-        self._overdue: set[int] = set()
-        self._silent_since: dict[tuple[int, bool], float] = {}
-        """Monotonic times by replica id and by whether its server is up, so a server that returns gets time to open it."""
+        self._deadlines = Deadlines()
         self._small_since: dict[str, float] = {}
         """Monotonic times by the key between two neighbours that are small enough to merge."""
         self._needless_boundaries: set[str] = set()
@@ -38,13 +35,14 @@ class Reports:
 
     def forget(self) -> None:
         """Drop what is valid only while the rounds continue."""
-        self._replicas, self._overdue, self._silent_since, self.are_known = {}, set(), {}, False
+        self._replicas, self.are_known = {}, False
+        self._deadlines.reset()
         self._small_since, self._needless_boundaries = {}, set()
 
     def get_survey(self) -> Survey:
         """Return the present table with the latest reports."""
-        table = self._server.store.feature(State).table
-        return Survey(table, self._servers, self._replicas, self._overdue, self._needless_boundaries)
+        table, deadlines = self._server.store.feature(State).table, self._deadlines
+        return Survey(table, self._servers, self._replicas, deadlines.overdue, self._needless_boundaries, deadlines.avoided_until)
 
     async def collect(self) -> None:
         """Ask all servers for new reports."""
@@ -53,7 +51,7 @@ class Reports:
             replies = await asyncio.gather(*map(self._request_report, peers))
             self._replicas = {each.id: each for reply in replies if reply is not None for each in reply.replicas}
             self._update_servers({peer.id: reply for peer, reply in zip(peers, replies, strict=True)})
-            self._update_overdue()
+            self._deadlines.update(self.get_survey(), time.monotonic(), self._server.agent_options.ranges.repair_after)
             self._update_boundaries()
             self.are_known = True
 
@@ -80,22 +78,6 @@ class Reports:
             else:
                 view = known._replace(name=name, is_up=False)
             self._servers[server_id] = view
-
-    def _update_overdue(self) -> None:
-        now, survey = time.monotonic(), self.get_survey()
-        silent = (
-            (each.id, survey.get_server(each.server).is_up)
-            for row in survey.table.ranges
-            for each in row.replicas
-            if each.id not in self._replicas
-        )
-        self._silent_since = {key: self._silent_since.get(key, now) for key in silent}
-        repair_after = self._server.agent_options.ranges.repair_after
-        self._overdue = {
-            replica_id
-            for (replica_id, is_up), since in self._silent_since.items()
-            if now - since >= (max(repair_after, _MIN_OPEN_SECONDS) if is_up else repair_after)
-        }
 
     def _update_boundaries(self) -> None:
         now, survey = time.monotonic(), self.get_survey()

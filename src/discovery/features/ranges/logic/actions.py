@@ -1,5 +1,6 @@
 """Parts of the controller's actions: the choice of servers, and changes of the range table."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
@@ -40,11 +41,16 @@ def count_free_replicas(survey: Survey, server: ServerView) -> int:
 
 
 def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequence[RangeReplica]) -> ServerView | None:
-    """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas."""
+    """Return the candidate in the zone with the fewest of `kept`, and there the one with the fewest replicas.
+
+    Avoided servers come last, and take turns.
+    """
     zones, load = count_zones(survey, kept), survey.replica_counts
-    return min(
-        list_candidates(survey, replicas), key=lambda each: (zones[each.failure_domain], load[each.id], each.name), default=None
-    )
+
+    def rank(server: ServerView) -> tuple[float, int, int, str]:
+        return survey.avoided_until.get(server.id, -math.inf), zones[server.failure_domain], load[server.id], server.name
+
+    return min(list_candidates(survey, replicas), key=rank, default=None)
 
 
 def count_zones(survey: Survey, replicas: Iterable[RangeReplica]) -> Counter[tuple[str, str]]:

@@ -151,7 +151,7 @@ def _separate_zones(survey: Survey, view: RangeView) -> Action | None:
     """Add a replica in another zone. `_retire_surplus` then removes one from the zone that has the most."""
     zones = count_zones(survey, view.staying)
     server = choose_server(survey, view.row.replicas, view.staying) if view.is_settled and max(zones.values()) > 1 else None
-    if server is None or max(zones.values()) - zones[server.failure_domain] < 2:
+    if server is None or server.id in survey.avoided_until or max(zones.values()) - zones[server.failure_domain] < 2:
         return None
     return _add_replica(survey, view, server, "adding replica to range in another zone")
 
@@ -182,7 +182,7 @@ def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | No
     best: tuple[int, RangeView, ServerView] | None = None
     for view in views if _are_settled(views) else ():
         for server in list_candidates(survey, view.row.replicas):
-            if max(load[each.server] for each in view.staying) - load[server.id] < 2:
+            if server.id in survey.avoided_until or max(load[each.server] for each in view.staying) - load[server.id] < 2:
                 continue
             zones = count_zones(survey, view.staying) + Counter([server.failure_domain])
             ranks = [(zones[survey.get_server(each.server).failure_domain], load[each.server]) for each in view.staying]

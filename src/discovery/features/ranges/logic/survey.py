@@ -30,8 +30,9 @@ class ServerView(NamedTuple):
 class Survey:
     """Range table, servers by node ID, and the reports of the last round by replica id.
 
-    `overdue` has the ids of the replicas that have not reported for `repair_after`. `needless_boundaries` has the keys between
-    neighbours that have been small for `merge_after`.
+    `overdue` has the ids of the replicas for which the controller no longer waits (`deadlines.py`). `avoided_until` has a time
+    for each server that recently had such a replica although it was up. `needless_boundaries` has the keys between neighbours
+    that have been small for `merge_after`.
     """
 
     table: RangeTable
@@ -39,6 +40,7 @@ class Survey:
     reports: Mapping[int, ReplicaReport] = field(default_factory=dict)
     overdue: Collection[int] = ()
     needless_boundaries: Collection[str] = ()
+    avoided_until: Mapping[str, float] = field(default_factory=dict)
 
     def get_server(self, server_id: str) -> ServerView:
         return self.servers.get(server_id) or ServerView(server_id, server_id)
