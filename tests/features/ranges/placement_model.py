@@ -52,6 +52,8 @@ class Model:
         self.reports: dict[int, ReplicaReport] = {}
         self.broken: set[str] = set()
         """Servers that are up, but neither create nor report replicas."""
+        self.trailing: dict[str, int] = {}
+        """Servers whose new replicas do not catch up, with the last index that they report."""
         self.now = 0.0
         self.deadlines = Deadlines()
         self.needless_boundaries: set[str] = set()
@@ -126,7 +128,8 @@ class Model:
         for replica_id in self.directories.keys() - {each.id for each in self.list_replicas()}:
             del self.directories[replica_id]
         self.groups = {key: group for key, group in self.groups.items() if self.table.find_range(key)}
-        self.caught_up |= {each for group in self.groups.values() for each in group.members if self.is_running(each)}
+        running = (each for group in self.groups.values() for each in group.members if self.is_running(each))
+        self.caught_up |= {each for each in running if self.directories[each] not in self.trailing}
 
     def run_leaders(self) -> None:
         for row in self.table.ranges:
@@ -175,7 +178,7 @@ class Model:
                     self.reports[replica.id] = ReplicaReport(
                         id=replica.id,
                         is_leader=replica.id == group.leader and self.has_majority(group),
-                        last_index=int(is_member),
+                        last_index=self.trailing.get(replica.server, int(is_member)),
                         members=self._list_members(group) if is_member else (),
                         size=size,
                         split_key=split_key,

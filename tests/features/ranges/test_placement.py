@@ -135,15 +135,47 @@ def test_avoided_servers_take_turns_if_there_is_no_other() -> None:
     assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s4"], "healthy")
 
 
-def test_repeated_restore_avoids_the_server_that_failed_it() -> None:
+@pytest.mark.parametrize("is_founder", [True, False])
+def test_repeated_restore_avoids_the_server_that_failed_it(is_founder: bool) -> None:
     model, saved = Model("abcd"), [(RangedPrefix(prefix="a/"), span_of("a/"))]
-    model.broken = {"s1"}
+    model.broken, model.trailing = ({"s1"}, {}) if is_founder else (set(), {"s2": 0})
     model.table = _add_staged(saved, model.survey)
     model.settle()
     model.let_repair_time_pass(WAIT_SECONDS - 1)
     model.deadlines.reset()
     model.table = _add_staged(saved, model.survey)
-    assert model.list_holders() == ["s2", "s3", "s4"]
+    assert model.list_holders() == ["s2" if is_founder else "s1", "s3", "s4"]
+
+
+def test_learner_that_never_catches_up_does_not_block_the_repair() -> None:
+    model = start("   ", "a/", "b/")
+    model.trailing = {"s4": 0}
+    model.add_server("")
+    model.settle()
+    assert get_state(model) == "adding s4"
+    model.add_server("")
+    lose(model, "s1")
+    for _ in range(3):
+        repair(model)
+    assert model.list_holders(0) == model.list_holders(1) == ["s2", "s3", "s5"]
+
+
+def test_learner_stays_while_it_advances_or_may_be_receiving_a_large_snapshot() -> None:
+    model = start("abcde")
+    model.sizes, model.trailing = {"vault/key": 3000 << 20}, {"s4": 0}
+    drain(model, "s1")
+    model.settle()
+    for index in range(3):
+        model.trailing["s4"] = index
+        model.let_repair_time_pass(3500)
+        model.settle()
+        assert get_state(model) == "adding s4"
+    # A restart of its process is no progress.
+    for is_up in (False, True):
+        model.set_up("s4", is_up)
+        model.report()
+    repair(model)
+    assert (model.list_holders(), get_state(model)) == (["s2", "s3", "s5"], "healthy")
 
 
 def test_server_receives_one_snapshot_at_a_time() -> None:
@@ -428,8 +460,8 @@ def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> 
             model.servers[name] = server._replace(is_up=True, is_leaving=False)
             model.table = declarations.set_draining(model.survey, name, is_draining=False)
         model.settle()
-        # A server that was too slow to create a replica is avoided for an hour.
-        model.let_repair_time_pass(3600)
+        # A server that was too slow to start a replica is avoided for some hours.
+        model.let_repair_time_pass(24 * 3600)
         model.settle()
         check_final_placement(model)
 

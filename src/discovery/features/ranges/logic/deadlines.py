@@ -3,13 +3,16 @@
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from discovery.features.ranges.schema import RangeReplica
+from discovery.features.ranges.schema import Range, RangeReplica
 from discovery.features.ranges.schema.backups import STAGED
 
 from .survey import Survey
 
 _MIN_OPEN_SECONDS: Final = 60.0
 """Time that a running server gets to start a range process and load a replica, however short `repair_after` is."""
+_MIN_STALL_SECONDS: Final = 600.0
+_SLOW_BYTES_PER_SECOND: Final = 1 << 20
+"""A log does not advance while a snapshot arrives, so a large range gets the time for a transfer at this rate in addition."""
 _AVOIDANCE_FACTOR: Final = 12
 """Multiple of the time lost on a server for which it is avoided. With the default `repair_after`, that is an hour."""
 
@@ -28,14 +31,17 @@ class Deadlines:
         self.avoided_until: dict[str, float] = {}
         self._silent_since: dict[tuple[int, bool], float] = {}
         """Times by replica id and by whether its server is up, so a server that returns gets time to open it."""
+        self._progress: dict[int, tuple[int, float]] = {}
+        """Highest log index of each newcomer, and the time at which it was first reported, by replica id."""
 
     def reset(self) -> None:
         """Start all waits anew. Servers stay avoided, also after a failed restore has left no range."""
-        self.overdue, self._silent_since = set(), {}
+        self.overdue, self._silent_since, self._progress = set(), {}, {}
 
     def update(self, survey: Survey, now: float, repair_after: float) -> None:
         """Take a new round of reports into account."""
-        late = [wait for wait in self._follow_silent(survey, now, repair_after) if now - wait.since >= wait.limit]
+        waits = (*self._follow_silent(survey, now, repair_after), *self._follow_newcomers(survey, now, repair_after))
+        late = [wait for wait in waits if now - wait.since >= wait.limit]
         self.overdue = {wait.replica.id for wait in late}
         self.avoided_until = {server: end for server, end in self.avoided_until.items() if end > now}
         for replica, _, limit in late:
@@ -46,10 +52,26 @@ class Deadlines:
         """Yield the replicas without a report."""
         previous, self._silent_since = self._silent_since, {}
         for row in survey.table.ranges:
-            # A restore gives up before `repair_after`, and its repetition must not choose the same server.
-            open_seconds = _MIN_OPEN_SECONDS if row.phase == STAGED else max(repair_after, _MIN_OPEN_SECONDS)
+            open_seconds = _choose_limit(row, max(repair_after, _MIN_OPEN_SECONDS))
             for replica in row.replicas:
                 if replica.id not in survey.reports:
                     is_up = survey.get_server(replica.server).is_up
                     since = self._silent_since[replica.id, is_up] = previous.get((replica.id, is_up), now)
                     yield _Wait(replica, since, open_seconds if is_up else repair_after)
+
+    def _follow_newcomers(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
+        """Yield the newcomers of ranges with a leader. The wait continues if one fails and starts again without progress."""
+        previous, self._progress = self._progress, {}
+        for view in survey.list_ranges():
+            for replica in view.newcomers if view.leader else ():
+                index, since = previous.get(replica.id, (0, now))
+                if (report := survey.reports.get(replica.id)) and report.last_index > index:
+                    index, since = report.last_index, now
+                self._progress[replica.id] = index, since
+                limit = _choose_limit(view.row, max(repair_after, _MIN_STALL_SECONDS))
+                yield _Wait(replica, since, limit + view.figures.size / _SLOW_BYTES_PER_SECOND)
+
+
+def _choose_limit(row: Range, usual_seconds: float) -> float:
+    """Return less time for the ranges of a restore. It gives up early, and its repetition must not choose the same server."""
+    return _MIN_OPEN_SECONDS if row.phase == STAGED else usual_seconds
