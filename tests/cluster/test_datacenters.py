@@ -94,9 +94,22 @@ def test_prepared_query_fails_over_to_another_datacenter(datacenters: tuple[Agen
     until(lambda: execute_query(client) == ("dc1", 0, ["s1"]), "the local service to be found")
 
 
-def test_unknown_datacenter_is_an_error(datacenters: tuple[Agent, Agent, Agent]) -> None:
+@pytest.mark.parametrize(
+    ("method", "path", "sent"),
+    [
+        ("GET", "kv/a", None),
+        ("PUT", "catalog/register", {"Node": "n", "Address": "10.0.0.1"}),
+        ("PUT", "catalog/register/bulk", [{"Node": "n", "Address": "10.0.0.1"}]),
+        ("PUT", "catalog/deregister", {"Node": "n"}),
+        ("PUT", "catalog/deregister-everywhere", {"Node": "n", "ServiceID": "web"}),
+        ("PUT", "config", {"Kind": "service-defaults", "Name": "web"}),
+        ("PUT", "config-entries/validate", {"Kind": "service-defaults", "Name": "web"}),
+        ("DELETE", "config/service-defaults/web", None),
+    ],
+)
+def test_unknown_datacenter_is_an_error(datacenters: tuple[Agent, Agent, Agent], method: str, path: str, sent: object) -> None:
     for agent in datacenters:
-        status, _, body = agent.status_of("GET", "/v1/kv/a?dc=nowhere")
+        status, _, body = agent.status_of(method, f"/v1/{path}?dc=nowhere", sent)
         assert status == 500
         assert body.endswith(b"No path to datacenter")
 

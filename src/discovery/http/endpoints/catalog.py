@@ -59,9 +59,7 @@ _deregister_body: Final = Decoder(DeregisterBody)
 async def register(context: RequestContext) -> Reply:
     body = await context.decode_body(_register_body)
     context.require_addressable(body.node, body.service.service if body.service else "")
-    request = msgspec.structs.replace(
-        body, datacenter=body.datacenter or context.api.agent.datacenter, token=context.token, node=body.node
-    )
+    request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, node=body.node)
     await context.call(methods.CATALOG_REGISTER, request)
     return context.boolean_reply(True)
 
@@ -70,7 +68,7 @@ async def register(context: RequestContext) -> Reply:
 async def deregister(context: RequestContext) -> Reply:
     body = await context.decode_body(_deregister_body)
     request = DeregisterRequest(
-        datacenter=body.datacenter or context.api.agent.datacenter,
+        datacenter=body.datacenter or context.datacenter,
         token=context.token,
         node=body.node,
         service_id=body.service_id,

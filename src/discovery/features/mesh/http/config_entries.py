@@ -18,7 +18,7 @@ from discovery.features.mesh.schema import (
 )
 from discovery.http.endpoints.access import server_decides
 from discovery.http.filters.evaluation import apply_filter
-from discovery.http.openapi.operation import READ, Operation, documented
+from discovery.http.openapi.operation import COMMON, READ, Operation, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import DecodeError
 from discovery.http.request.query_string import parse_uint
@@ -48,7 +48,7 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
 
 @documented(
     "Creates or updates a configuration entry.",
-    params=("token", "pretty", "cas"),
+    params=(*COMMON, "cas"),
     body=tuple(KINDS.values()),
     reply=bool,
     former_modules={"discovery.features.mesh.entries.": "discovery.config_entries."},
@@ -62,7 +62,7 @@ async def write(context: RequestContext) -> Reply:
 
 @documented(
     "Checks whether the servers would accept a configuration entry, and changes nothing.",
-    params=("token", "pretty", "delete"),
+    params=(*COMMON, "delete"),
     body=dict[str, Any],
     reply=ConfigEntryLocation,
 )
@@ -74,10 +74,7 @@ async def validate(context: RequestContext) -> Reply:
 async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRequest:
     entry = await decode_entry(await context.read_body())
     context.require_addressable(entry["Name"])
-    datacenter = context.api.agent.datacenter
-    return ConfigEntryRequest(
-        op=operation, kind=entry["Kind"], name=entry["Name"], entry=entry, datacenter=datacenter, token=context.token
-    )
+    return ConfigEntryRequest(op=operation, kind=entry["Kind"], name=entry["Name"], entry=entry, **context.request_fields())
 
 
 @documented(
@@ -141,16 +138,14 @@ async def read(context: RequestContext) -> Reply:
     return await context.query_reply(_to_record(reply.entries[0]), reply, cache_policy=cache_policy)
 
 
-@documented(
-    "Deletes a configuration entry.", subpath="{kind}/{name}", params=("token", "pretty", "cas"), reply=bool | dict[str, Any]
-)
+@documented("Deletes a configuration entry.", subpath="{kind}/{name}", params=(*COMMON, "cas"), reply=bool | dict[str, Any])
 async def delete(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
     if not kind or not slash:
         raise NotFound("Must provide both a kind and name to delete")
     if kind not in KINDS:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
-    request = ConfigEntryRequest(op="delete", kind=kind, name=name, datacenter=context.api.agent.datacenter, token=context.token)
+    request = ConfigEntryRequest(op="delete", kind=kind, name=name, **context.request_fields())
     if "cas" not in context.params:
         await context.call(CONFIG_ENTRY_APPLY, request)
         return context.json_reply({})
