@@ -101,7 +101,7 @@ def test_transparent_proxies_and_gateways_have_upstreams(client: Agent) -> None:
     assert summarize(batch["Upstreams"]) == [("db", "passing", "allow"), ("*", "passing", "deny")]
     assert (batch["IsTransparent"], batch["Upstreams"][0]["IsUsed"]) == (True, True)
     assert summarize(read(client, "edge")["Upstreams"]) == [("*", "passing", "deny")]
-    assert summarize(read(client, "egress")["Upstreams"]) == [("bank", "passing", None)]
+    assert summarize(read(client, "egress")["Upstreams"]) == [("bank", "critical", None)], "the gateway has no instance"
     assert read(client, "bank")["Gateway"] == "egress"
 
 
@@ -129,3 +129,34 @@ def test_token_sees_only_its_services_and_intentions(client: Agent, rules: str, 
 def test_request_needs_a_readable_service(client: Agent) -> None:
     assert client.status_of("GET", "/v1/internal/ui/topology?service=api")[0] == 403
     assert client.status_of("GET", f"/v1/internal/ui/topology?token={_ROOT}")[0] == 400
+
+
+def register(agent: Agent, service_id: str, name: str, status: str, **fields: Any) -> None:
+    check = {"CheckID": service_id, "Name": "alive", "ServiceID": service_id, "Status": status}
+    service = {"ID": service_id, "Service": name, "Port": 80, **fields}
+    agent.http(
+        "PUT", f"/v1/catalog/register?token={_ROOT}", {"Node": "n2", "Address": "10.0.0.2", "Service": service, "Check": check}
+    )
+
+
+def test_upstream_is_critical_if_its_instance_or_all_its_gateways_are(client: Agent) -> None:
+    def read_states() -> dict[str, str]:
+        return {each["Name"]: each["Status"] for each in read(client, "till")["Upstreams"]}
+
+    client.http("PUT", f"/v1/config?token={_ROOT}", {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "tax"}]})
+    allowed = {"Action": "allow"}
+    upstreams = [{"DestinationName": name, "LocalBindPort": port} for port, name in enumerate(("tax", "stock"), 9000)]
+    for name in ("tax", "stock"):
+        client.http("PUT", f"/v1/connect/intentions/exact?source=till&destination={name}&token={_ROOT}", allowed)
+        register(client, name, name, "passing")
+    for name, settings in (("till", {"Upstreams": upstreams}), ("stock", {"DestinationServiceID": "stock"})):
+        proxy = {"DestinationServiceName": name, **settings}
+        register(client, f"{name}-proxy", f"{name}-proxy", "passing", Kind="connect-proxy", Proxy=proxy)
+    assert read_states() == {"tax": "critical", "stock": "passing"}
+    register(client, "out-1", "out", "critical", Kind="terminating-gateway")
+    register(client, "stock", "stock", "critical")
+    assert read_states() == {"tax": "critical", "stock": "critical"}
+    register(client, "out-2", "out", "passing", Kind="terminating-gateway")
+    assert read_states()["tax"] == "passing"
+    register(client, "tax", "tax", "warning")
+    assert read_states()["tax"] == "warning"

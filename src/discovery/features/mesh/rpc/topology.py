@@ -181,21 +181,31 @@ class _TopologyReader:
         return replace(upstream, gateway=gateway, health=await self._read_health(name, gateway))
 
     async def _read_health(self, name: str, gateway: str) -> EndpointHealth | None:
-        """Return the health of the instances that accept connections for a service. None: the token may read none of them."""
+        """Return the health of the instances that accept connections for a service. None: the token may read too few of them."""
         services = self._catalog.services
-        keys = services.by_connect_name[fold(name)] or (services.by_name[fold(name)] if gateway else ())
-        instances = await self._list_instances(keys)
-        if not instances and (keys or gateway):
+        keys = services.by_name[fold(gateway)] if gateway else services.by_connect_name[fold(name)]
+        checks = await self._list_worst_checks(keys)
+        if keys and not checks:
             return None
-        counts: Counter[str] = Counter()
-        worst = None
-        for key in instances:
-            await self._pause()
-            check = min(self._list_checks(key), key=_rank_check, default=None)
-            counts[_find_state(check)] += 1
-            worst = min(worst, check, key=_rank_check)
+        # One working instance of a gateway reaches all instances behind it.
+        if gateway and keys and _find_state(best := max(checks, key=_rank_check)) != CRITICAL:
+            checks = [min(check, best, key=_rank_check) for check in await self._list_worst_checks(services.by_name[fold(name)])]
+            if not checks:
+                return None
+        counts = Counter(map(_find_state, checks))
+        worst = min(checks, key=_rank_check, default=None)
         problem = replace(worst, output=worst.output[:_MAX_OUTPUT]) if worst else None
         return EndpointHealth(passing=counts[PASSING], warning=counts[WARNING], critical=counts[CRITICAL], problem=problem)
+
+    async def _list_worst_checks(self, keys: Iterable[Key]) -> list[HealthCheck | None]:
+        """Return the worst check of each readable instance, or None if all pass. A proxy also has those of its instance."""
+        worst = []
+        for key, service in (await self._list_instances(keys)).items():
+            await self._pause()
+            destination = (key[0], fold(service.proxy.destination_service_id))
+            checks = (*self._list_checks(key), *(self._list_checks(destination) if self._find_instance(destination) else ()))
+            worst.append(min(checks, key=_rank_check, default=None))
+        return worst
 
     def _list_checks(self, instance: Key) -> Iterator[HealthCheck]:
         """Yield the checks of an instance that are not passing, those of its node first."""
