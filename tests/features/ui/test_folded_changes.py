@@ -97,6 +97,16 @@ def test_sidecar_folds_into_its_service_if_that_is_visible(store: StateStore) ->
     assert summarize(changes) == [("modified", "db", 1), ("created", "db", 1)]
     assert [[each.sidecar_of for each in line.burst.changes] for line in changes if line.burst] == [["db", ""]] * 2
     assert "db" not in repr(read(store, hidden="db"))
+    assert read(store, kinds=["check", "service"], service="db") == changes
+    assert read(store, hidden="db", service="db") == []
+    assert "envoy" not in repr(read(store, hidden="envoy", service="db"))
+
+
+def test_flapping_line_has_the_worst_present_state(store: StateStore) -> None:
+    for node, count in (("failing", 4), ("recovered", 5)):
+        store.apply([register(node, "web", time=LATER, port=("passing", "critical")[number % 2]) for number in range(count)])
+    (line,) = read(store, kinds=["check"], service="web")
+    assert (line.node, line.status, line.burst and line.burst.is_flapping) == ("failing", "critical", True)
 
 
 def test_checks_that_come_or_go_with_instance_belong_to_its_line(store: StateStore) -> None:

@@ -14,7 +14,7 @@ from discovery.acl import permissions
 from discovery.features.ui.schema import MAX_RESULTS, Burst, RecentChange, RecentChanges, RecentChangesRequest, limit_changes
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.identifiers import fold
-from discovery.model.records import PASSING, HealthCheck, NodeService
+from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, WARNING, HealthCheck, NodeService
 from discovery.state import change_feed
 from discovery.state.change_feed import CHECK, KINDS, NODE, SERVICE, Transition
 from discovery.state.store import StateStore
@@ -31,6 +31,7 @@ _MIN_FLAPS: Final = 3
 _MIN_KEYS: Final = 3
 _MAX_LISTED: Final = 50
 """Number of changes that a line lists."""
+_URGENCY: Final = (CRITICAL, WARNING, MAINTENANCE, PASSING, "")
 
 
 @dataclass
@@ -42,7 +43,8 @@ class _Line:
     items: set[Hashable] = field(default_factory=set)
     services: set[str] = field(default_factory=set)
     prefix: str | None = None
-    is_flapping: bool = False
+    flapping: dict[Hashable, RecentChange] = field(default_factory=dict)
+    """Newest change of each flapping check."""
     is_partial: bool = False
 
     def add(self, item: Hashable, describe: Callable[[], RecentChange]) -> None:
@@ -51,17 +53,20 @@ class _Line:
             self.listed.append(describe())
 
     def finish(self) -> RecentChange:
-        """Return the newest change with its burst. That of a service has priority over that of its sidecar."""
+        """Return the newest change with its burst. A service has priority over its sidecar, and a failing check over others."""
         if len(self.listed) == 1:
             return self.listed[0]
         newest = self.listed[0]
-        shown = newest if self.is_flapping else min(self.listed, key=lambda change: bool(change.sidecar_of))
+        if self.flapping:
+            shown = min(self.flapping.values(), key=lambda change: _URGENCY.index(change.status))
+        else:
+            shown = min(self.listed, key=lambda change: bool(change.sidecar_of))
         burst = Burst(
             count=len(self.items),
             since=self.since,
             prefix=self.prefix or "",
             services=len(self.services),
-            is_flapping=self.is_flapping,
+            is_flapping=bool(self.flapping),
             is_partial=self.is_partial,
             changes=self.listed,
         )
@@ -180,7 +185,7 @@ def _fold_registrations(store: StateStore, request: RecentChangesRequest, may_re
                 failing[transition.index, transition.node, row.service_id] = row
             continue
         kind, row_id = (SERVICE, row.id) if isinstance(row, NodeService) else (NODE, "")
-        if kind in request.kinds and is_selected(transition, request, may_read):
+        if kind in request.kinds and _is_selected(transition, row, request, may_read):
             event = _to_event(transition, row, may_read)
             line = lines.find(
                 (kind, name_action(is_new=transition.old is None, exists=transition.new is not None)), transition.time
@@ -199,7 +204,11 @@ def _fold_health(store: StateStore, request: RecentChangesRequest, may_read: May
     found: list[_HealthEvent] = []
     for check in checks:
         yield
-        visible = [each for each in check.transitions if each.index > request.since and is_selected(each, request, may_read)]
+        visible = [
+            each
+            for each in check.transitions
+            if each.index > request.since and _is_selected(each, check.owner, request, may_read)
+        ]
         for run in _split_at_pauses(visible):
             is_cut = len(visible) == change_feed.MAX_CHANGES_PER_CHECK and run[-1] is visible[-1]
             found += [
@@ -214,7 +223,9 @@ def _fold_health(store: StateStore, request: RecentChangesRequest, may_read: May
         subject = (fold(event.service), "" if event.service else row.check_id)
         if is_flapping:
             line = lines.find(subject, transition.time, _FLAPPING_PAUSE_SECONDS)
-            line.is_flapping, line.is_partial = True, line.is_partial or is_cut
+            line.is_partial |= is_cut
+            if (transition.node, row.check_id) not in line.flapping:
+                line.flapping[transition.node, row.check_id] = event.describe()
             line.add((index, transition.node, row.check_id), event.describe)
         else:
             lines.find((subject, find_state(row), transition.new is None), transition.time).add(event.item, event.describe)
@@ -230,6 +241,14 @@ def _split_at_pauses(transitions: list[Transition]) -> list[list[Transition]]:
             runs.append([])
         runs[-1].append(older)
     return runs
+
+
+def _is_selected(transition: Transition, owner: object, request: RecentChangesRequest, may_read: MayRead) -> bool:
+    """Return whether a visible transition matches the request. Those of a sidecar match its service too."""
+    if request.service and isinstance(owner, NodeService) and owner.proxy.destination_service_name:
+        event = _to_event(transition, owner, may_read)
+        request = replace(request, service="") if fold(event.service) == fold(request.service) else request
+    return is_selected(transition, request, may_read)
 
 
 def _to_event(transition: Transition, owner: object, may_read: MayRead) -> _Event:
