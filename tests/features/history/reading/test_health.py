@@ -95,3 +95,15 @@ async def test_too_many_periods_are_refused_instead_of_cut(monkeypatch: pytest.M
     await rig.add(CATALOG, registration(1), registration(2, "n2"))
     with pytest.raises(InvalidRequest, match="Select a shorter one"):
         await read(rig)
+
+
+async def test_search_needs_a_service_and_has_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = Rig()
+    await rig.add(CATALOG, registration(1))
+    with pytest.raises(InvalidRequest, match="name of a service"):
+        await rig.read(HEALTH)
+    monkeypatch.setattr(health, "MAX_SECONDS", -1)
+    monkeypatch.setattr(health, "_STEPS_PER_CHECK", 1)
+    with pytest.raises(InvalidRequest, match="cannot be read within"):
+        await read(rig)
+    await rig.add(CATALOG, registration(2, "n2"))

@@ -23,6 +23,11 @@ from .selection import format_time
 _INTERVALS: Final = 360
 """Parts of the requested time, within each of which short periods are combined. They become longer if the rows are too many."""
 _COARSER: Final = 8
+MAX_SECONDS: Final = 10.0
+"""Time limit of a search. The recorder waits meanwhile, because the store has one connection."""
+_STEPS_PER_CHECK: Final = 1_000_000
+"""Instructions of SQLite between two looks at the clock, each of which waits for the interpreter's lock."""
+_ADVICE: Final = "Select a shorter one, or one instance."
 
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 _STATE: Final = "iif(check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*', 'maintenance', status)"
@@ -57,6 +62,21 @@ SELECT json_group_array(json_object(
 
 def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> list[HealthPeriod]:
     """Return the periods that match a request, whether or not they are visible. Raises `InvalidRequest` if they are too many."""
+    if not request.service:
+        raise InvalidRequest("Invalid request: expected the name of a service")
+    deadline = time.monotonic() + MAX_SECONDS
+    connection.set_progress_handler(lambda: time.monotonic() > deadline, _STEPS_PER_CHECK)
+    try:
+        return _combine_periods(connection, request)
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
+            raise
+        raise InvalidRequest(f"Invalid period: its changes cannot be read within {MAX_SECONDS:g} s. {_ADVICE}") from None
+    finally:
+        connection.set_progress_handler(None, 0)
+
+
+def _combine_periods(connection: sqlite3.Connection, request: HistoryRequest) -> list[HealthPeriod]:
     since = request.since or 0
     duration = (time.time_ns() // 1000 if request.until is None else request.until) - since
     parameters = {
@@ -73,9 +93,7 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
         if len(periods) <= MAX_ROWS:
             return periods
         if interval >= duration:
-            raise InvalidRequest(
-                f"Invalid period: it has more than {MAX_ROWS} instances and problems. Select a shorter one, or one instance."
-            )
+            raise InvalidRequest(f"Invalid period: it has more than {MAX_ROWS} instances and problems. {_ADVICE}")
         interval *= _COARSER
 
 
