@@ -86,11 +86,15 @@ def test_timeline_shows_new_maintenance_of_an_unusual_name(tab: Tab, past: Past)
 
 
 def test_failed_sidecar_counts_for_its_instance(tab: Tab, past: Past) -> None:
-    rows = [instance("meshed", number) for number in (1, 2)]
-    rows += [sidecar(rows[0]), sidecar(rows[1], status="critical")]
+    rows = [instance("meshed", number) for number in (1, 2, 3, 4)]
+    rows += [sidecar(row, status="critical" if row is rows[1] else "passing") for row in rows]
+    for row, name in zip(rows[4:], "azbc", strict=True):
+        row["Service"]["Service"] = f"{name}-proxy"
     register(past.agent, *rows)
     tab.open(past.agent, "dc1/services/meshed?period=hour")
-    expect(tab.page.locator(".timeline")).to_contain_text(re.compile("Critical for .* 1 of 2 instances"))
+    expect(tab.page.locator(".timeline")).to_contain_text(
+        re.compile("Critical for .* 1 of 4 instances.* Some sidecars are left out")
+    )
     tab.page.get_by_role("slider").press("PageUp")
     expect(tab.page.locator(".timeline-moment")).to_contain_text(PROXY_OUTPUT)
     tab.page.get_by_role("link", name="sidecar of meshed-2").first.click()

@@ -1,15 +1,20 @@
 /** @file Rows of sidecars as rows of their instances. The history does not record which instance a proxy serves. */
 import { unique } from "../../ui/static/core/format.js";
+import { STATES } from "../../ui/static/core/health.js";
 import { ownerKey } from "./timeline-segments.js";
 
 /** Each name needs a request. The sidecars of a service usually have only one. */
 const MAX_NAMES = 3;
 
-/** Return the service `names` of the present sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance. */
+/**
+ * Return the service `names` of the present sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance.
+ * If the names are too many, those with problems are preferred, and `isPartial` is true.
+ */
 export function listSidecars(instances) {
-  const names = unique(instances.flatMap(({ sidecars }) => sidecars.map(({ name }) => name)));
+  const all = instances.flatMap(({ sidecars }) => sidecars);
+  const names = unique(all.sort((a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state)).map(({ name }) => name));
   const owners = instances.flatMap(({ id, sidecars }) => sidecars.map((sidecar) => [ownerKey(sidecar.node, sidecar.id), id]));
-  return { names: names.slice(0, MAX_NAMES), owners };
+  return { names: names.slice(0, MAX_NAMES).sort(), owners, isPartial: names.length > MAX_NAMES };
 }
 
 /**

@@ -71,14 +71,15 @@ function findEnd(until, at, length) {
   return end > length && end < present ? end : Number.NaN;
 }
 
-function Summary({ query: { data, error } }) {
+function Summary({ query: { data, error }, isPartial }) {
   // The page itself reports a lost connection.
   if (error && (error.status !== 0 || !data))
     return html`<span class="quiet">The timeline could not be read: ${error.message}</span>`;
   if (!data) return null;
   const [problems, limits] = describeTimeline(data);
   const rules = agent.hasAcls && !data.instances.length && " It shows only what service:read and node:read allow.";
-  return html`${problems} <span class="quiet">${limits}${rules}</span>`;
+  const missing = isPartial && " Some sidecars are left out. The pages of their instances include them.";
+  return html`${problems} <span class="quiet">${limits}${rules}${missing}</span>`;
 }
 
 /** `filter` has the query parameters that select the service or the instance. */
@@ -101,7 +102,7 @@ function TimelineView({ filter, sidecars, params }) {
   return html`
     <section class="timeline" aria-label="Timeline">
       <div class="timeline-header">
-        <p><${Summary} query=${query} /></p>
+        <p><${Summary} query=${query} isPartial=${sidecars.isPartial} /></p>
         <div class="timeline-periods" role="group" aria-label="Period">${[...PERIODS.keys()].map(renderPeriod)}</div>
       </div>
       <div class="timeline-frame">${timeline && html`<${Chart} timeline=${timeline} at=${at} onSelect=${select} />`}</div>
