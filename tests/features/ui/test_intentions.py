@@ -94,3 +94,35 @@ def test_edit_of_remote_source_and_metadata_leaves_local_source(tab: Tab, agent:
     entry = read_entry(agent, "stock")
     assert {source.get("Peer"): source["Action"] for source in entry["Sources"]} == {None: "deny", "east": "allow"}
     assert entry["Meta"] == {"flags": "123"}
+
+
+def test_actions_select_the_intention_of_their_namespace(tab: Tab, agent: Agent) -> None:
+    def read_actions() -> dict[str, str]:
+        listed = agent.http("GET", "/v1/connect/intentions")
+        return {each["SourceNS"]: each["Description"] for each in listed if each["DestinationName"] == "vault"}
+
+    for namespace in ("default", "*"):
+        intention = {"SourceNS": namespace, "SourceName": "*", "DestinationName": "vault", "Action": "allow"}
+        agent.http("POST", "/v1/connect/intentions", intention | {"Description": "old"})
+    tab.open(agent, "dc1/intentions?destination=vault")
+    row = tab.rows.filter(has_text="*/*")
+    row.get_by_role("button", name="Edit").click()
+    tab.fill("Description", "new")
+    tab.button("Review").click()
+    tab.confirm("Save")
+    assert read_actions() == {"default": "old", "*": "new"}
+    row.get_by_role("button", name="Delete").click()
+    tab.confirm("Delete intention")
+    assert read_actions() == {"default": "old"}
+
+
+def test_writes_of_an_entry_warn_of_lost_ids(tab: Tab, agent: Agent) -> None:
+    write_entry(agent, "queue", {"Name": "till", "Peer": "east", "Action": "deny"})
+    agent.http("POST", "/v1/connect/intentions", {"SourceName": "shop", "DestinationName": "queue", "Action": "allow"})
+    tab.open(agent, "dc1/intentions?destination=queue")
+    tab.rows.filter(has_text="till of peer east").get_by_role("button", name="Delete").click()
+    tab.expect_text("The intentions for queue lose their IDs.")
+    tab.open(agent, "dc1/config/service-intentions/queue")
+    tab.button("Edit").click()
+    tab.button("Review").click()
+    tab.expect_text("The intentions for queue lose their IDs.")

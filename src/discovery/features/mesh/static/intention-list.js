@@ -1,13 +1,13 @@
 /** @file List of intentions, with the actions on them. */
 import { cli, confirmAction, shell } from "../../ui/static/actions/confirm.js";
-import { useWatch } from "../../ui/static/core/api.js";
+import { send, useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
 import { Actions, rule } from "../../ui/static/components/actions.js";
 import { List } from "../../ui/static/components/list.js";
 import { Empty, Loaded } from "../../ui/static/components/page.js";
 import { describeRule } from "./http-rules.js";
-import { needsEntry, removeIntention } from "./intention-writes.js";
+import { describeLostIds, fullDestination, fullSource, listSiblings, needsEntry, removeIntention } from "./intention-writes.js";
 
 const displayName = (name) => (name === "*" ? "All services" : name);
 
@@ -22,12 +22,14 @@ async function editIntention({ key, intention }) {
   (await import("./intention-form.js")).openIntention(`Intention from ${key}`, intention, intention);
 }
 
-function deleteIntention({ key, intention }) {
-  const { SourceName, DestinationName } = intention;
-  const command = needsEntry(intention) ? "" : cli("intention delete", shell`${SourceName} ${DestinationName}`);
+async function deleteIntention({ key, intention }) {
+  const names = shell`${fullSource(intention)} ${fullDestination(intention)}`;
+  const command = needsEntry(intention) ? "" : cli("intention delete", names);
+  const siblings = needsEntry(intention) ? listSiblings(await send("GET", "connect/intentions"), intention) : [];
+  const remark = describeLostIds(siblings.filter((other) => other.ID !== intention.ID));
   confirmAction({
     title: `Delete the intention from ${key}?`,
-    text: "A less specific intention or the default policy then applies to these connections.",
+    text: `A less specific intention or the default policy then applies to these connections. ${remark}`.trim(),
     items: intention.Permissions?.map(describeRule),
     verb: "Delete intention",
     isDestructive: true,
@@ -36,7 +38,7 @@ function deleteIntention({ key, intention }) {
 }
 
 function renderRow(item) {
-  const { SourceName, DestinationName, Action, Permissions, Description } = item.intention;
+  const { DestinationName, Action, Permissions, Description } = item.intention;
   const actions = [
     { label: "Edit", run: () => editIntention(item) },
     { label: "Delete", run: () => deleteIntention(item) },
@@ -46,9 +48,9 @@ function renderRow(item) {
   const remark = [Description, ...(Permissions?.map(describeRule) ?? [])].filter(Boolean);
   return html`
     <span class="name cut">
-      ${displayName(SourceName) + describeOrigin(item.intention)}
+      ${displayName(fullSource(item.intention)) + describeOrigin(item.intention)}
       <span class=${Action === "deny" ? "bold" : "quiet"}> ${effect} </span>
-      ${displayName(DestinationName)}
+      ${displayName(fullDestination(item.intention))}
     </span>
     <span class="cut quiet" title=${remark.join("\n")}>${remark.join("; ")}</span>
     <${Actions} actions=${actions} needs=${[rule("intention", DestinationName)]} />`;
@@ -57,7 +59,7 @@ function renderRow(item) {
 export function IntentionList({ intentions, view }) {
   const items = intentions.map((intention) => ({
     intention,
-    key: `${intention.SourceName}${describeOrigin(intention)} to ${intention.DestinationName}`,
+    key: `${fullSource(intention)}${describeOrigin(intention)} to ${fullDestination(intention)}`,
   }));
   return html`
     <${List} items=${items} label="Intentions" kind="plain" view=${view} renderRow=${renderRow}>

@@ -13,8 +13,22 @@ const toSourceName = ({ SourceName, SourcePeer, SourceSamenessGroup }) => ({
   SamenessGroup: SourceSamenessGroup,
 });
 const isSameSource = (a, b) => isSameName(a.Name, b.Name) && a.Peer === b.Peer && a.SamenessGroup === b.SamenessGroup;
-const exactTarget = ({ SourceName, DestinationName }) =>
-  path`connect/intentions/exact?source=${SourceName}&destination=${DestinationName}`;
+const qualify = (namespace, name) => (namespace && namespace !== "default" ? `${namespace}/${name}` : name);
+
+/** Return the source as the API and the CLI name it. Only intentions with an ID can have another namespace, such as `*`. */
+export const fullSource = ({ SourceNS, SourceName }) => qualify(SourceNS, SourceName);
+export const fullDestination = ({ DestinationNS, DestinationName }) => qualify(DestinationNS, DestinationName);
+const exactTarget = (intention) =>
+  path`connect/intentions/exact?source=${fullSource(intention)}&destination=${fullDestination(intention)}`;
+
+/** Return the warning for a write of the entry that has `intentions`, or an empty text. */
+export function describeLostIds(intentions) {
+  const affected = intentions.find((intention) => intention.ID);
+  return affected ? `The intentions for ${affected.DestinationName} lose their IDs.` : "";
+}
+
+export const listSiblings = (intentions, base) =>
+  intentions.filter((other) => isSameName(fullDestination(other), fullDestination(base)));
 
 export const listMeta = (meta) =>
   Object.entries(meta ?? {})
@@ -48,9 +62,10 @@ export const removeIntention = (intention) =>
  * @returns {Promise<import("../../ui/static/forms/form.js").Change>}
  */
 export async function prepareIntention(base, fields, isNew) {
-  const all = await send("GET", "connect/intentions");
-  const siblings = all.filter((other) => isSameName(other.DestinationName, base.DestinationName));
-  const stored = siblings.find((other) => isSameSource(toSourceName(other), toSourceName(base)));
+  const siblings = listSiblings(await send("GET", "connect/intentions"), base);
+  const stored = siblings.find(
+    (other) => isSameSource(toSourceName(other), toSourceName(base)) && isSameName(fullSource(other), fullSource(base)),
+  );
   const next = { ...(stored ?? base), ...fields };
   // An intention loses its ID when it gets HTTP rules.
   const sharesMeta = !stored?.ID || Boolean(next.Permissions);
@@ -67,7 +82,7 @@ export async function prepareIntention(base, fields, isNew) {
     changesSharedMeta &&
       others.length &&
       `This also becomes the metadata of ${subject}, which is now: ${listMeta(sharedMeta).join(", ") || "none"}.`,
-    siblings.some((other) => other.ID) && `The intentions for ${next.DestinationName} lose their IDs.`,
+    describeLostIds(siblings),
   ];
   const write = () => writeEntry(next, [source], { Meta }, siblings.length > 0);
   return { stored, next, write, remark: remarks.filter(Boolean).join(" ") };

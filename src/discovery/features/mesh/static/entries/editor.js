@@ -50,6 +50,7 @@ function Review({ change, original, onBack, onSave }) {
   const { Kind, Name, stored, text } = change;
   const { lines, changes } = useMemo(() => compareTexts(stored.text, text), [change]);
   const conflict = findConflict(change, original);
+  const losesIds = Kind === "service-intentions" && stored.text.includes('"LegacyID":');
   const header = useRef(null);
   // After a conflict the safe button has the focus, so that a repeated key press overwrites nothing.
   useLayoutEffect(() => header.current.querySelector(conflict ? ".button" : ".main")?.focus(), [change]);
@@ -65,6 +66,7 @@ function Review({ change, original, onBack, onSave }) {
         <${Actions} actions=${[save]} needs=${[writeRule(change)]} />
       </div>
     </header>
+    ${losesIds && html`<p class="warning">The intentions for ${Name} lose their IDs.</p>`}
     ${changes > 0 && html`<${Lines} lines=${lines} />`}
     <p class="quiet">The same from a terminal:</p>
     <${Code} text=${writeCommand(change, text)} />`;
