@@ -25,6 +25,7 @@ from tests.cluster.agents import Agent, until
 from tests.features.cloud_join.fake_aws import REGION, SECRET, FakeAws, Instance
 from tests.features.cloud_join.test_kubernetes import write_kubeconfig
 from tests.features.mesh.xds.proxies import subscribe
+from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.features.sql.agents import SqlAgent
 from tests.namespaces import package_registries
 
@@ -152,6 +153,16 @@ def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Pat
             assert next(responses).resources
         assert not re.search("LD_LIBRARY_PATH|_PYI_", run_check(agent, "environment", Args=["env"]))
         assert f"Revision {__version__} (discovery)" in run_check(agent, "link", Args=["consul", "version"])
+
+
+def test_archive_starts_range_processes(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
+    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
+    cluster = RangeCluster(tmp_path)
+    for server in cluster.servers:
+        server.program = [*root.prefix(), "/opt/discovery/discovery"]
+    with run_ranges(cluster, "ranged/"):
+        assert cluster.servers[0].put("ranged/key", b"1")
+        cluster.servers[1].wait_for_value("ranged/key", b"1")
 
 
 async def test_archive_joins_through_both_cloud_providers(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
