@@ -1,5 +1,6 @@
 """Refusals, quota, restores, steps and memory of the etcd store."""
 
+import gc
 import tracemalloc
 
 import pytest
@@ -176,15 +177,20 @@ def test_page_does_not_scan_rest_of_range() -> None:
 
 
 def test_size_is_close_to_memory_before_and_after_compaction() -> None:
+    def measure() -> int:
+        gc.collect()  # It empties Python's free lists, whose content depends on earlier tests.
+        return tracemalloc.get_traced_memory()[0]
+
     store = fill(Store(), 1)
+    gc.collect()
     tracemalloc.start()
     try:
         for _ in range(4):
             fill(store, 1000)
-        assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.2)
+        assert measure() == pytest.approx(etcd_of(store).size, rel=0.2)
         store.write(o.Compact(etcd_of(store).revision))
         encode_varint.cache_clear()  # This cache has a fixed size, and is not part of the store.
-        assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.4)
+        assert measure() == pytest.approx(etcd_of(store).size, rel=0.4)
     finally:
         tracemalloc.stop()
 
