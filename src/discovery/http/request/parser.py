@@ -79,8 +79,7 @@ class RequestParser:
             # llhttp would take the rest for a header of an HTTP/0.9 request.
             raise MalformedRequest("line feed in the request line")
         if not line.isascii():
-            # Go accepts such bytes in the target, and curl sends them in the query string. llhttp needs them escaped.
-            line = _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+            line = _escape(line)
         self._target.clear()
         try:
             self._parser.feed_data(line + _END_OF_HEAD)
@@ -108,9 +107,14 @@ class RequestParser:
         if len(data) > MAX_HEAD_BYTES:
             raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         try:
-            HttpRequestParser(None).feed_data(data[:_START_BYTES])
+            HttpRequestParser(None).feed_data(_escape(data[:_START_BYTES]))
         except HttpParserError as error:
             raise _describe(error) from None
+
+
+def _escape(line: bytes) -> bytes:
+    """Escape the bytes outside of ASCII for llhttp. Go accepts them in the target, and curl sends them in the query string."""
+    return _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
 
 
 def _describe(error: HttpParserError | HttpParserUpgrade) -> MalformedRequest:
