@@ -7,8 +7,6 @@ import pytest
 LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
-    "tests/features/ranges/simulation/test_mutants.py": "part of the long run",
-    "tests/features/ranges/test_controller.py": "part of the long run",
 }
 """Part of the accepted reason, by test file."""
 

@@ -34,6 +34,10 @@ jobs:
   all:
     runs-on: ubuntu-latest
     timeout-minutes: 70
+    strategy:
+      fail-fast: false
+      matrix:
+        option: ["", --long]
     # The tests use Debian's packages, and create network and mount namespaces.
     container:
       image: python:3.11-bookworm
@@ -44,4 +48,4 @@ jobs:
         with:
           go-version: stable
       - uses: mamba-org/setup-micromamba@v2
-      - run: git config --global --add safe.directory "$PWD" && .ci/run
+      - run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.option }}

@@ -21,6 +21,7 @@ from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
 from tests.cluster.agents import Agent
 
+FEW_EXAMPLES: Final = 5
 EXAMPLES: Final = 20
 EXCLUDED: Final = {
     "GET /v1/agent/metrics/stream": "never ends",
@@ -91,11 +92,12 @@ def session() -> Iterator[requests.Session]:
         yield session
 
 
+@pytest.mark.parametrize("examples", [FEW_EXAMPLES, pytest.param(EXAMPLES, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("operation", "mode"), operations())
 def test_generated_requests_cause_no_internal_error(
-    agent: Agent, session: requests.Session, operation: Any, mode: GenerationMode
+    agent: Agent, session: requests.Session, operation: Any, mode: GenerationMode, examples: int
 ) -> None:
-    @settings(max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     @given(case=operation.as_strategy(generation_mode=mode), keep_datacenter=st.sampled_from([False] * 9 + [True]))
     def send(case: Any, keep_datacenter: bool) -> None:
         query = dict(case.query or {})

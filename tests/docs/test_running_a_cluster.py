@@ -21,7 +21,7 @@ from tests.transport.peers import needs
 
 from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
 
-pytestmark = [needs_namespaces, needs("chromium")]
+pytestmark = [pytest.mark.long, needs_namespaces, needs("chromium")]
 
 NEXT_VERSION = "99.0.0"
 """The upgrade installs the same code under this number. `tests/upgrade` has the upgrades from earlier releases."""

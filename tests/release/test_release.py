@@ -37,7 +37,7 @@ ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
 WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
 SOURCE = f"discovery_agent-{__version__}.tar.gz"
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def require(*programs: str) -> None:

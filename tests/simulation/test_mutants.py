@@ -8,6 +8,8 @@ from tests.simulation.mutants import MUTANTS, Mutant
 
 from .cluster import SimulatedCluster, SimulationFailed
 
+pytestmark = pytest.mark.long
+
 SEEDS = 100
 STEPS = 3000
 

@@ -2,7 +2,7 @@
 
 Two differences are intended. A range releases a lock shortly after its session has ended, and not in the same command. And it
 counts its own indexes, so those of a session and of a key are in no fixed order.
-The long run adds the scenarios that are slow or need a fast machine.
+Scenarios that are slow or need a fast machine are long tests.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,6 @@ from tests.conformance.scenario_files import Scenario, load_scenarios
 from tests.conformance.suite import check, judge
 
 from .cluster import STABLE_LEADERS, RangeCluster, run_ranges
-from .long_run import IS_LONG_RUN
 
 RUN = "qranged1"
 INDEX_MARGIN = 50
@@ -27,9 +26,12 @@ TOPICS = ("kv_basic", "kv_errors", "kv_locks", "txn", "blocking", "session")
 def is_selected(scenario: Scenario) -> bool:
     definition = scenario.definition
     has_keys = "/v1/kv/" in str(definition) or "/v1/txn" in str(definition)
-    if scenario.file.stem not in TOPICS or (scenario.file.stem == "blocking" and not has_keys):
-        return False
-    return IS_LONG_RUN or not (definition.get("slow") or definition.get("timed"))
+    return scenario.file.stem in TOPICS and (scenario.file.stem != "blocking" or has_keys)
+
+
+def to_parameter(scenario: Scenario) -> Any:
+    is_long = scenario.definition.get("slow") or scenario.definition.get("timed")
+    return pytest.param(scenario, id=scenario.name, marks=[pytest.mark.long] if is_long else [])
 
 
 SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scenario: TOPICS.index(scenario.file.stem))
@@ -71,7 +73,7 @@ def wait_for_releases_before_reads(server: Server, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(server.http, "send", send)
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
+@pytest.mark.parametrize("scenario", [to_parameter(scenario) for scenario in SCENARIOS])
 def test_responses_are_those_without_a_range(server: Server, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     keep_range_index_ahead(server)
     if "acquire=" in str(scenario.definition):

@@ -25,7 +25,6 @@ from .cluster import (
     list_replica_directories,
     run_ranges,
 )
-from .long_run import only_in_long_run
 
 HEALTH = "/v1/operator/autopilot/health"
 
@@ -197,7 +196,7 @@ def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
         assert drained.get("vault/key", "&consistent") == b"value"
 
 
-@only_in_long_run
+@pytest.mark.long
 def test_range_without_majority_keeps_its_servers_until_it_is_recovered(tmp_path: Path) -> None:
     with run_ranges(RangeCluster(tmp_path, 5, flags=[*STABLE_LEADERS, "-hcl=autopilot { min_quorum = 3 }"]), "vault/") as cluster:
         survivor = cluster.find_range_leader("vault/")

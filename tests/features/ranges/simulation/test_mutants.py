@@ -2,7 +2,6 @@
 
 import pytest
 
-from ..long_run import only_in_long_run
 from .cluster import SimulatedCluster, SimulationFailed
 from .environment import Violation
 from .mutants import MUTANTS, Mutant
@@ -18,7 +17,7 @@ def test_planted_bugs_replace_existing_code() -> None:
         assert [name for owner, name in mutant.replaced if not hasattr(owner, name)] == []
 
 
-@only_in_long_run
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_simulation_of_ranges_finds_planted_bug(mutant: Mutant) -> None:
     with mutant.plant():
