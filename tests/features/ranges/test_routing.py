@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from itertools import product
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -203,6 +203,15 @@ async def test_range_without_leader_affects_only_its_keys_and_is_named() -> None
         with pytest.raises(NoLeader, match="range 3 is unavailable"):
             await groups.execute(method, request)
         assert HOLD_SECONDS <= groups.time < HOLD_SECONDS + 1
+
+
+async def test_only_reads_of_ranges_alone_may_be_checked_without_the_main_leader() -> None:
+    divide = AsyncMock()
+    router = Router(Groups(), HOLD_SECONDS, divide)
+    for prefix in ("t/", "t"):
+        await router.execute(methods.KVS_LIST, r.KeyRequest(key=prefix))
+    await router.execute(methods.KVS_APPLY, write("delete-tree", "t/"))
+    assert [call.args[-1] for call in divide.await_args_list] == [False, True, True]
 
 
 async def test_write_with_unknown_outcome_is_not_repeated() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -21,7 +22,7 @@ from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from tests.archives import MemorySink
-from tests.server.rig import start_cluster, unused_host, wait_until
+from tests.server.rig import TIMEOUT, start_cluster, unused_host, wait_until
 
 from .tokens import ROOT, start_protected_cluster
 
@@ -59,6 +60,24 @@ async def test_restarted_server_replays_its_log_before_it_checks_tokens(tmp_path
             resolution = asyncio.create_task(node.server.identities.resolve("writer"))
             await asyncio.sleep(0)
         assert (await resolution).authorizer.allows(KEY, Access.WRITE, "a")
+
+
+async def test_server_with_old_tokens_leaves_a_request_over_several_groups_to_the_leader(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path, 3, rpc_hold_time=TIMEOUT) as (cluster, tokens):
+        follower = (await cluster.followers())[0]
+        await tokens.grant("reader", "key:read:a")
+        await cluster.wait_for_replication()
+        run = mock.AsyncMock(return_value=r.IndexedDirEntries())
+        check = partial(follower.server.dispatcher.check_access, run, methods.KVS_GET)
+        with follower.isolated():
+            await tokens.grant("new", "key:read:a")
+            await wait_until(lambda: not follower.server.replica.known_leader, "the follower to miss its leader")
+            await check(r.KeyRequest(key="a", token="reader"), needs_leader=False)
+            await check(r.KeyRequest(key="a", token="reader", allow_stale=True), needs_leader=True)
+            waiting = [asyncio.create_task(check(r.KeyRequest(key="a", token=each), True)) for each in ("reader", "new")]
+            await asyncio.sleep(0)
+        await asyncio.gather(*waiting)
+        assert run.await_count == 2
 
 
 async def test_server_leaves_without_a_token(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ class _ClientGroups(AgentGroups):
 async def run(client: ClientContext) -> None:
     options, call = client.options, client.call_unmetered
     groups, index = _ClientGroups(client), 0
-    router = RangeRouter(groups, options.performance.rpc_hold_timeout, lambda _, method, request: call(method, request))
+    router = RangeRouter(groups, options.performance.rpc_hold_timeout, lambda _, method, request, __: call(method, request))
     client.key_router = router
     try:
         while True:

@@ -171,18 +171,30 @@ class Dispatcher:
         return WatchedReply(await router.call(method, reduce_wait(request, time.monotonic() - started)))
 
     async def check_access(
-        self, run: Callable[[Method[Any, Reply], Any], Awaitable[Reply]], method: Method[Any, Reply], request: Any
+        self,
+        run: Callable[[Method[Any, Reply], Any], Awaitable[Reply]],
+        method: Method[Any, Reply],
+        request: Any,
+        needs_leader: bool,
     ) -> Reply:
-        """Execute a request by `run` instead of its endpoint, but with the endpoint's access rule. Raises `DiscoveryError`."""
+        """Execute a request by `run` instead of its endpoint, but with the endpoint's access rule. Raises `DiscoveryError`.
+
+        If this server may lack changes of tokens, it forwards the request to the leader. Stale reads and requests without
+        `needs_leader` use its own tokens instead, as long as it may answer stale reads.
+        """
 
         async def run_unwatched(method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
             return WatchedReply(await run(method, request))
 
         if method not in self.endpoints:
             await self._load_method(method)
-        if self._guard is not None and self._replica.known_leader and not getattr(request, "allow_stale", False):
-            # The leader may know of a token that was just created or revoked.
-            await self.confirm_consistency()
+        if self._guard is not None:
+            is_stale = getattr(request, "allow_stale", False)
+            is_current = not is_stale and self._replica.known_leader and await self.confirm_consistency()
+            if not is_current and not ((is_stale or not needs_leader) and self.may_read("stale")):
+                deadline = asyncio.get_running_loop().time() + self._hold_time
+                if (forwarded := await self._forward_to_leader(method, request, deadline)) is not None:
+                    return forwarded.reply
         return (await self._execute(run_unwatched, method, request)).reply
 
     async def execute_in_group(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:

@@ -43,7 +43,8 @@ _STALE_WAIT_NS: Final = 10**9
 Call = tuple[int, Method[Any, Any], Any]
 """Id of a group, method and request."""
 Execute = Callable[[Method[Any, Any], Any], Awaitable[Any]]
-Divide = Callable[[Execute, Method[Any, Any], Any], Awaitable[Any]]
+Divide = Callable[[Execute, Method[Any, Any], Any, bool], Awaitable[Any]]
+"""The last argument tells whether the check of the token has to wait for a leader of the main group."""
 
 
 class Groups(Protocol):
@@ -80,7 +81,7 @@ class Router:
         self,
         groups: Groups,
         hold_seconds: float,
-        divide: Divide = lambda execute, method, request: execute(method, request),
+        divide: Divide = lambda execute, method, request, _needs_leader: execute(method, request),
         key_reads: Sequence[KeyRead] = (),
     ) -> None:
         self._groups = groups
@@ -106,11 +107,13 @@ class Router:
 
         async def attempt(routes: Routes, request: Any) -> Any:
             group = self.find_group(routes, method, request)
-            if group is None and (read := self._key_reads.get(method)) and read.merge and not read.is_feed:
-                owners = routes.find_owners(read.get_prefix(request) or "")
-                return read.merge(request, list((await self._call_all(routes, method, dict.fromkeys(owners, request))).values()))
             if group is None:
-                return await self._divide(self._execute_divided, method, request)
+                read = self._key_reads.get(method)
+                owners = routes.find_owners((read.get_prefix(request) or "") if read else get_key(method, request))
+                if read and read.merge and not read.is_feed:
+                    replies = await self._call_all(routes, method, dict.fromkeys(owners, request))
+                    return read.merge(request, list(replies.values()))
+                return await self._divide(self._execute_divided, method, request, method.write or MAIN in owners)
             try:
                 return await self._groups.call(group, method, request)
             except DiscoveryError as error:
