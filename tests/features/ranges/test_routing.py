@@ -293,6 +293,22 @@ async def test_changes_of_several_ranges_arrive_once_under_one_index() -> None:
     assert MAIN not in {group for group, _, _ in groups.calls}
 
 
+async def test_changes_arrive_once_if_a_follower_forwards_the_part_of_the_main_group() -> None:
+    groups, follower = Groups(), Groups()
+    groups.begin(s.Move(id=9, source=3, target=MAIN, prefix="t/", span=SPANS[3])).finish()
+    groups.table = follower.table = replace(TABLE, ranges=TABLE.ranges[:2])
+
+    async def forward(group: int, method: Method[Any, Any], request: Any) -> Any:
+        is_routed_again = group == MAIN and method is methods.INTERNAL_CHANGES
+        return await (groups.execute(method, request) if is_routed_again else groups.call(group, method, request))
+
+    with patch.object(follower, "call", forward):
+        index = (await read_changes(follower, 0)).index
+        groups.groups[2].set("t/a/new", b"")
+        groups.groups[MAIN].set("t/z/new", b"")
+        assert sorted(change.key for change in (await read_changes(follower, index)).changes) == ["t/a/new", "t/z/new"]
+
+
 async def test_key_that_never_stops_changing_is_reported() -> None:
     groups = Groups()
     index = (await read_changes(groups, 0)).index

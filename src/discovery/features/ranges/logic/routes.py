@@ -71,7 +71,8 @@ class Routes:
     def find_reader(self, read: KeyRead, request: Any) -> int | None:
         """Return the group that executes a request for a `KeyRead`. None: each of `find_owners` does."""
         prefix = read.get_prefix(request)
-        if prefix is None or (read.is_feed and not self.table.find_prefix(prefix)):
+        # With `max_index`, a follower has divided the request already, and forwards the part of the main group.
+        if prefix is None or (read.is_feed and (request.max_index or not self.table.find_prefix(prefix))):
             return MAIN
         if read.merge is None:
             return self.find_owner(prefix)
