@@ -1,6 +1,7 @@
 """Results of queries on the state store."""
 
 import random
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -51,3 +52,15 @@ def reduce_wait(request: Any, elapsed_seconds: float) -> Any:
         return request
     remaining_seconds = max(get_wait_seconds(request) - elapsed_seconds, _MIN_WAIT_SECONDS)
     return replace(request, max_query_time=int(remaining_seconds * 1e9))
+
+
+async def resume_query(execute: Callable[[Any], Awaitable[Any]], request: Any) -> Any:
+    """Execute a request that another Raft group has not finished. A blocking query waits only if its index is still the same.
+
+    A restore replaces the groups of ranged keys and may lower their indexes. It must end the wait, as it does within one group.
+    """
+    if is_blocking(request) and get_wait_seconds(request) > _MIN_WAIT_SECONDS:
+        reply = await execute(replace(request, max_query_time=1))
+        if reply.index != request.min_query_index:
+            return reply
+    return await execute(request)

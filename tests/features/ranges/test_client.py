@@ -18,7 +18,7 @@ from discovery.features.ranges.schema.spans import Span
 from discovery.model import methods
 from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.methods import Method
-from discovery.model.requests import KeyRequest
+from discovery.model.requests import IndexedDirEntries, KeyRequest
 from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
@@ -48,8 +48,10 @@ class Agent:
         if method is ROUTES:
             return await asyncio.Future() if request.min_query_index else RoutesReply(index=1, table=TABLE)
         self.forwarded.append(request)
+        if not method.write and request.min_query_index:
+            return IndexedDirEntries(index=request.min_query_index)
         # It holds a read, as a server does while a range has no leader.
-        return True if method.write or request.min_query_index else await asyncio.Future()
+        return True if method.write else await asyncio.Future()
 
     async def wait_for_direct_route(self) -> None:
         await until(lambda: self.key_router and self.key_router.takes(methods.KVS_APPLY, WRITE), "the route to the range")
@@ -97,6 +99,6 @@ async def test_read_does_not_wait_twice_for_a_range(kind: str, monkeypatch: pyte
                 assert "range 7" in str(*await agent.key_router.call_many(methods.KVS_GET, [request]))
             else:
                 assert await agent.key_router.call(methods.KVS_GET, KeyRequest(key="a", min_query_index=1, max_query_time=10**9))
-                assert cast(KeyRequest, agent.forwarded[0]).max_query_time < 10**9
+                assert 1 < cast(KeyRequest, agent.forwarded[-1]).max_query_time < 10**9
     finally:
         await tasks.cancel_all()

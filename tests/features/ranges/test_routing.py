@@ -1,6 +1,7 @@
 """The pure router, on the stores of a main group and three ranges. A store with all keys gives the expected results."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.logic.routing import Call, Router
+from discovery.features.ranges.routing.key_router import repeat_in_time
 from discovery.features.ranges.schema import routing as rs
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import create_range_store
@@ -174,6 +176,21 @@ async def test_write_waits_while_its_key_is_frozen_and_reaches_the_target_before
     groups.on_pause = lambda: transfers.pop().finish() if transfers and groups.time > 1 else None
     assert await groups.execute(methods.KVS_APPLY, write("set", "v/new")) is True
     assert "v/new" in groups.groups[MAIN].list_keys()
+
+
+@pytest.mark.parametrize(("found_index", "is_waiting"), [(3, False), (7, True)])
+@pytest.mark.parametrize("is_at_server", [False, True])
+async def test_blocking_query_that_changes_its_group_ends_if_a_restore_has_lowered_its_index(
+    found_index: int, is_waiting: bool, is_at_server: bool
+) -> None:
+    groups, request = Groups(), r.KeyRequest(key="v/a", min_query_index=7)
+    reply = r.IndexedDirEntries(index=found_index)
+    with patch.object(groups, "call", AsyncMock(side_effect=[*([] if is_at_server else [Moved("")]), reply, reply])) as call:
+        if is_at_server:
+            await repeat_in_time(partial(call, MAIN), methods.KVS_GET, request, NoLeader(), waited=5, hold_seconds=HOLD_SECONDS)
+        else:
+            await groups.execute(methods.KVS_GET, request)
+    assert (call.await_args_list[-1].args[-1].max_query_time > 10**9) == is_waiting
 
 
 async def test_write_to_a_frozen_key_is_refused_before_the_log(tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -34,7 +35,7 @@ from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import QueryResult, reduce_wait
+from discovery.model.query import QueryResult, reduce_wait, resume_query
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
@@ -160,15 +161,16 @@ class Dispatcher:
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
         router, started = self.key_router, time.monotonic()
-        if router is None or method not in router.methods or not router.takes(method, request):
-            try:
-                return await self.execute_in_group(method, request)
-            except DiscoveryError as error:
-                # A blocking query may be older than the router.
-                router = self.key_router
-                if router is None or method not in router.methods or not is_moved(error):
-                    raise
-        return WatchedReply(await router.call(method, reduce_wait(request, time.monotonic() - started)))
+        if router is not None and method in router.methods and router.takes(method, request):
+            return WatchedReply(await router.call(method, request))
+        try:
+            return await self.execute_in_group(method, request)
+        except DiscoveryError as error:
+            # A blocking query may be older than the router.
+            router = self.key_router
+            if router is None or method not in router.methods or not is_moved(error):
+                raise
+        return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, time.monotonic() - started)))
 
     async def check_access(
         self,

@@ -16,6 +16,7 @@ The changes under a prefix are followed in the same way, so that their reader ne
 
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
@@ -29,7 +30,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_m
 from discovery.model.feature import KeyRead
 from discovery.model.go_text import go_quote
 from discovery.model.methods import Method
-from discovery.model.query import reduce_wait
+from discovery.model.query import reduce_wait, resume_query
 from discovery.model.requests import QueryOptions
 
 from .routes import Routes, get_key
@@ -130,11 +131,12 @@ class Router:
     async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
         """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
         clock, pause, after_moves = self._groups.now, _FIRST_PAUSE_SECONDS, False
-        deadline = clock() + self._hold_seconds
+        deadline, is_repeated = clock() + self._hold_seconds, False
         while True:
             started = clock()
+            routes = Routes(self._groups.table, after_moves=True) if after_moves else self.routes
             try:
-                return await attempt(Routes(self._groups.table, after_moves=True) if after_moves else self.routes, request)
+                return await (resume_query(partial(attempt, routes), request) if is_repeated else attempt(routes, request))
             except _NotExecuted as failure:
                 if _has_time_to_wait(request) and clock() - started > _LONG_ATTEMPT_SECONDS:
                     deadline = clock() + self._hold_seconds
@@ -144,7 +146,7 @@ class Router:
                 after_moves = not after_moves and bool(self._groups.table.moves)
             await self._groups.pause(pause)
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
-            request = reduce_wait(request, clock() - started)
+            request, is_repeated = reduce_wait(request, clock() - started), True
 
     async def _call_all(self, routes: Routes, method: Method[Any, Any], requests: Mapping[int, Any]) -> dict[int, Any]:
         """Return the reply of each group to its request. Raises the first error."""

@@ -18,7 +18,7 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_
 from discovery.model.feature import KeyRead
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import is_blocking, reduce_wait
+from discovery.model.query import is_blocking, reduce_wait, resume_query
 from discovery.model.server_members import Member
 from discovery.tasks import cancel_task, replace_outcomes, start_task
 from discovery.transport.dialer import Dialer
@@ -42,7 +42,7 @@ async def repeat_in_time(
     is_late = waited > _MIN_REPEAT_SECONDS and isinstance(failure, NoLeader) and not method.write and not is_blocking(request)
     try:
         async with asyncio.timeout(max(hold_seconds - waited, _MIN_REPEAT_SECONDS) if is_late else None):
-            return await execute(method, reduce_wait(request, waited))
+            return await resume_query(partial(execute, method), reduce_wait(request, waited))
     except TimeoutError:
         raise failure from None
 
