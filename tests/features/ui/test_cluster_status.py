@@ -83,6 +83,18 @@ def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: C
     assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
 
 
+def test_missing_facts_are_not_shown_as_healthy(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    client = cluster.clients[0]
+    reports = until(lambda: client.http("GET", "/v1/internal/ui/servers"), "the reports")["Servers"]
+    for report in reports:
+        report |= {"Zone": "a" if report["Name"] == "s3" else ""}
+    tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": reports}))
+    tab.open(client, "dc1/overview/server-status")
+    tab.expect_text("Without a zone for s1 and s2, it is unknown which zones may fail.")
+    expect(find_section(tab, "Zones")).not_to_contain_text("May fail")
+
+
 def test_servers_without_interface_report_samples_and_failed_one_is_named(cluster: Cluster) -> None:
     def read_reports() -> dict[str, Any]:
         return {each["Name"]: each for each in cluster.clients[0].http("GET", "/v1/internal/ui/servers?samples")["Servers"]}

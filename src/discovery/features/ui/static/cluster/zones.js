@@ -40,13 +40,20 @@ export function Zones({ cluster, reports, otherGroups }) {
     return html`<p class="quiet">The servers have no zones. Name them with <code>node_meta { zone = "a" }</code></p>`;
   }
   const voters = cluster.voters.map(({ key, state }) => ({ id: key, isHealthy: state === "passing" }));
-  const zones = listZones(servers, [{ name: MAIN_GROUP, voters }, ...(otherGroups ?? [])]);
-  const isKnown = cluster.leader && otherGroups;
+  const groups = [{ name: MAIN_GROUP, voters }, ...(otherGroups ?? [])];
+  const zones = listZones(servers, groups);
+  // A voter without a zone may be in any of them.
+  const hasVote = ({ key }) => groups.some((group) => group.voters.some(({ id }) => id === key));
+  const unplaced = servers.filter((server) => !server.zone && hasVote(server)).map(({ id }) => id);
+  const isKnown = cluster.leader && otherGroups && !unplaced.length;
+  const verdict = unplaced.length
+    ? `Without a zone for ${listNames(unplaced)}, it is unknown which zones may fail.`
+    : isKnown && describeSurvival(zones);
   const renderZone = (zone) => html`
     <div key=${zone.name} class="zone">
       <b class="cut">${zone.name || "No zone"}</b>
       <ul>${zone.servers.map(renderServer)}</ul>
       ${isKnown && zone.name && html`<span class=${zone.stopped.length ? "" : "quiet"}>${describeFailure(zone)}</span>`}
     </div>`;
-  return html`${isKnown && html`<p>${describeSurvival(zones)}</p>`}<div class="zones">${zones.map(renderZone)}</div>`;
+  return html`${verdict && html`<p>${verdict}</p>`}<div class="zones">${zones.map(renderZone)}</div>`;
 }
