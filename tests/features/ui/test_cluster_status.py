@@ -88,11 +88,12 @@ def test_missing_facts_are_not_shown_as_healthy(tab: Tab, cluster: Cluster) -> N
     client = cluster.clients[0]
     reports = until(lambda: client.http("GET", "/v1/internal/ui/servers"), "the reports")["Servers"]
     for report in reports:
-        report |= {"Zone": "a" if report["Name"] == "s3" else ""}
+        report |= {"Zone": "a" if report["Name"] == "s3" else "", "HasReplied": report["Name"] != "s1", "Backup": None}
     tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": reports}))
     tab.open(client, "dc1/overview/server-status")
     tab.expect_text("Without a zone for s1 and s2, it is unknown which zones may fail.")
     expect(find_section(tab, "Zones")).not_to_contain_text("May fail")
+    expect(tab.page.locator("p.warning")).to_contain_text(["No server that replies makes backups", "report of s1 is missing"])
 
 
 def test_servers_without_interface_report_samples_and_failed_one_is_named(cluster: Cluster) -> None:

@@ -23,7 +23,8 @@ function renderBackup({ Name, Backup }) {
 
 export default function LastBackup({ reports }) {
   const active = reports.filter((report) => report.Backup).sort((a, b) => a.Name.localeCompare(b.Name));
-  const subject = reports.every((report) => report.HasReplied) ? "No server" : "No server that replies";
-  const off = html`<${Off} text="${subject} makes backups. Enable them with" setting='backup { directory = "/backups" }' />`;
-  return html`<${Fact} title="Last backup">${active.length ? active.map(renderBackup) : off}<//>`;
+  const fallback = reports.every((report) => report.HasReplied)
+    ? html`<${Off} text="No server makes backups. Enable them with" setting='backup { directory = "/backups" }' />`
+    : html`<${Statement} state="warning">Unknown. No server that replies makes backups.<//>`;
+  return html`<${Fact} title="Last backup">${active.length ? active.map(renderBackup) : fallback}<//>`;
 }
