@@ -79,6 +79,9 @@ def test_client_shows_zones_ranges_backups_and_certificates(tab: Tab, cluster: C
     expect(tab.rows.first).to_have_text(re.compile("big/ 599/ to 600/.*s2 leads.*Waiting for s1"))
     assert tab.rows.count() < 50
     tab.check_accessibility()
+    ranges[:] = [real | {"Replicas": real["Replicas"][:1], "State": "1 of 3 replicas"}]
+    tab.open(client, "dc1/overview/ranges")
+    expect(tab.rows.locator(".replicas .warning")).to_have_text("1 of 3 replicas")
     tab.page.set_viewport_size({"width": 320, "height": 640})
     assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
 

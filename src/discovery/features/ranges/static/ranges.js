@@ -38,8 +38,8 @@ function renderRow({ ID, Prefix, Keys, Size, WriteRate, Leader, Replicas, State,
 }
 
 /** Return the rows that have all words of the filter: first those with problems, then moving ones, then by key. */
-function listRows(ranges, filter) {
-  const largest = Math.max(1, ...ranges.map((range) => range.Size));
+function listRows(list, filter) {
+  const largest = Math.max(1, ...list.Ranges.map((range) => range.Size));
   const words = filter.toLowerCase().split(/\s+/);
   function matches({ Prefix, Start, End, State, Replicas }) {
     const text = [Prefix, Start, End, State, ...Replicas.flatMap(({ Server, Zone }) => [Server, Zone])].join(" ").toLowerCase();
@@ -48,11 +48,11 @@ function listRows(ranges, filter) {
   const toRow = (range) => ({
     ...range,
     key: String(range.ID),
-    state: rateRange(range),
+    state: rateRange(range, list),
     span: describeSpan(range),
     share: range.Size / largest,
   });
-  const rows = ranges.filter(matches).map(toRow);
+  const rows = list.Ranges.filter(matches).map(toRow);
   return rows.sort((a, b) => compareStates(a, b) || Number(isMoving(b)) - Number(isMoving(a)));
 }
 
@@ -66,7 +66,7 @@ export default function Ranges({ cluster, params }) {
         <p>${describeTotals(list)}${list.Draining.length > 0 && ` Drained: ${listNames(list.Draining)}.`}</p>
         <${FilterInput} label="Filter by key, server or state" />
       </div>
-      <${List} items=${listRows(list.Ranges, filter)} label="Ranges" kind="range" view=${filter} renderRow=${renderRow}>
+      <${List} items=${listRows(list, filter)} label="Ranges" kind="range" view=${filter} renderRow=${renderRow}>
         <${Empty} text=${filter ? "No range matches the filter." : "The first range is being created."} />
       <//>`;
   }

@@ -21,9 +21,12 @@ export function useRanges({ members, leader }) {
   return isUsed ? query : { ...query, data: NO_RANGES };
 }
 
-export function rateRange({ Leader, Healthy, State }) {
+/** Return the state of a range of `list`. `Healthy` covers only the voters that it has, which are too few after a recovery. */
+export function rateRange({ Prefix, Leader, Replicas, Healthy, State }, list) {
   if (State === "creating") return "passing";
-  return !Leader ? "critical" : Healthy ? "passing" : "warning";
+  const wanted = list.Prefixes.find((each) => each.Prefix === Prefix)?.Replicas ?? 0;
+  const isComplete = Replicas.filter((replica) => replica.Voter).length >= wanted;
+  return !Leader ? "critical" : Healthy && isComplete ? "passing" : "warning";
 }
 
 /** Return whether replicas or keys of the range are moving. */

@@ -13,13 +13,13 @@ const toGroup = ({ ID, Replicas }) => ({
 
 function renderSummary(list) {
   if (!list.Prefixes.length) return html`<${NoRanges} />`;
-  const countIn = (state) => list.Ranges.filter((range) => rateRange(range) === state).length;
+  const countIn = (state) => list.Ranges.filter((range) => rateRange(range, list) === state).length;
   const [unavailable, unhealthy, moving] = [countIn("critical"), countIn("warning"), list.Ranges.filter(isMoving).length];
   return html`
     <${Statement} state=${unavailable ? "critical" : unhealthy ? "warning" : "passing"}>
       ${describeTotals(list)}
       ${unavailable > 0 && ` ${number(unavailable)} without a leader.`}
-      ${unhealthy > 0 && ` ${number(unhealthy)} with a replica that is not healthy.`}
+      ${unhealthy > 0 && ` ${number(unhealthy)} with a replica that is missing or not healthy.`}
       ${moving > 0 && ` ${number(moving)} moving.`}
       ${" "}<a class="link" href=${link("overview", "ranges")}>Show ranges</a>
     <//>`;
