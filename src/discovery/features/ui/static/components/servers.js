@@ -60,12 +60,13 @@ function RecoveryAdvice({ voters, quorum }) {
   return html`<${Empty} text="${text} If their disks are lost for good:" command="discovery operator recover -h" />`;
 }
 
-function Numbers({ servers, members }) {
+function Numbers({ servers, members, hasAllMembers }) {
   const states = members.map((member) => MEMBER_STATES[member.Status]).filter((state) => state !== "left");
+  const alive = states.filter((state) => state === "alive").length;
   return html`
     <div class="numbers quiet">
       <div><b>${servers.filter((server) => server.state === "passing").length} of ${servers.length}</b> servers healthy</div>
-      <div><b>${number(states.filter((state) => state === "alive").length)} of ${number(states.length)}</b> members alive</div>
+      ${hasAllMembers && html`<div><b>${number(alive)} of ${number(states.length)}</b> members alive</div>`}
     </div>`;
 }
 

@@ -58,6 +58,7 @@ export async function readCluster(signal) {
     servers,
     voters,
     members,
+    hasAllMembers: route.value.datacenter === agent.datacenter,
     leader: servers.find((server) => server.isLeader),
     quorum: Math.floor(voters.length / 2) + 1,
     tolerance: autopilot?.FailureTolerance,

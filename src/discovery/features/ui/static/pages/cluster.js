@@ -33,7 +33,7 @@ function ClusterHeadline({ leader, servers: allServers, voters, quorum, toleranc
     <//>`;
 }
 
-function Members({ members }) {
+function Members({ members, hasAllMembers }) {
   const toRow = (member) => ({
     ...member,
     key: member.Name,
@@ -47,7 +47,10 @@ function Members({ members }) {
       ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
     </span>
     <span class="cut quiet">${hostAndPort(Addr, Port)}, ${describeRelease(Tags)}</span>`;
-  return html`<${List} items=${items} label="Members" kind="plain" renderRow=${renderRow} />`;
+  const remark = "Of other datacenters, an agent knows at most the servers. The page Nodes shows the clients too.";
+  return html`
+    ${!hasAllMembers && html`<${Empty} text=${remark} />`}
+    <${List} items=${items} label="Members" kind="plain" renderRow=${renderRow} />`;
 }
 
 /** Return one row for each key of each pool. The keyring endpoint fails without encryption. */
@@ -83,7 +86,7 @@ export default function Cluster({ segments: [tab], params }) {
       { id: "server-status", label: "Servers", total: cluster.servers.length },
       { id: "charts", label: "Charts" },
       ...partTabs("cluster-tab").filter(isInUse),
-      { id: "members", label: "Members", total: cluster.members.length },
+      { id: "members", label: "Members", total: cluster.hasAllMembers ? cluster.members.length : undefined },
       { id: "sessions", label: "Sessions" },
       { id: "gossip-keys", label: "Gossip keys" },
     ];
@@ -95,7 +98,7 @@ export default function Cluster({ segments: [tab], params }) {
         ${current === "server-status" && html`<${Status} cluster=${cluster} />`}
         ${current === "charts" && html`<${Lazy} feature="ui" module="cluster/charts.js" props=${{ params }} isPart />`}
         <${Parts} slot="cluster-tab" id=${current} cluster=${cluster} params=${params} />
-        ${current === "members" && html`<${Members} members=${cluster.members} />`}
+        ${current === "members" && html`<${Members} ...${cluster} />`}
         ${current === "sessions" && html`<${Sessions} />`}
         ${current === "gossip-keys" && html`<${GossipKeys} />`}
       <//>`;
