@@ -1,4 +1,5 @@
 /** @file State of the ranges, as the leader of the cluster knows it. */
+import { cli } from "../../ui/static/actions/confirm.js";
 import { Off } from "../../ui/static/components/parts.js";
 import { request, useLoad } from "../../ui/static/core/api.js";
 import { count, size } from "../../ui/static/core/format.js";
@@ -38,6 +39,6 @@ export function describeTotals({ Ranges }) {
 }
 
 export const NoRanges = () => html`
-  <${Off} text="All keys are in the main group. Move a prefix with" setting="discovery range create PREFIX" />`;
+  <${Off} text="All keys are in the main group. Move a prefix with" setting=${cli("range create", "PREFIX")} />`;
 
 export const NoLeader = () => html`<p class="quiet">The state of the ranges is unknown until the cluster has a leader.</p>`;

@@ -1,12 +1,12 @@
 /** @file Keys: search and folders on the left, the value on the right. Opening an address never writes. */
-import { shell } from "../actions/confirm.js";
+import { cli, shell } from "../actions/confirm.js";
 import { exportKeys, listKeyActions } from "../actions/keys.js";
 import { Actions, Button, rule } from "../components/actions.js";
 import { Changes } from "../components/changes.js";
 import { copy } from "../components/dialog.js";
 import { Empty, Loaded, useTitle } from "../components/page.js";
 import { Parts } from "../components/parts.js";
-import { CURL_PUT, path, read, useLoad } from "../core/api.js";
+import { path, read, useLoad } from "../core/api.js";
 import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
 import { keyLink, link, navigate, useKeys } from "../core/router.js";
@@ -82,7 +82,7 @@ function Folder({ name, listing }) {
     kind: "main",
     run: () => navigate(link("kv", ...`${name}create`.split("/"))),
   };
-  const command = CURL_PUT + shell` -d hello ${`${location.origin}/v1/kv/${encodeURI(name)}greeting`}`;
+  const command = cli("kv put", shell`${`${name}greeting`} hello`);
   const content = children.length
     ? html`
       <p class="details">This folder contains ${listNames(totals.filter(Boolean))}.</p>

@@ -6,7 +6,7 @@ import { CURL_PUT, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
 import { agent, html } from "../core/html.js";
-import { link } from "../core/router.js";
+import { link, route } from "../core/router.js";
 
 const REGISTER_COMMAND = `${CURL_PUT} -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
 
@@ -65,7 +65,11 @@ function renderActions(rows) {
 
 export function Services({ params }) {
   const query = useSummaries("internal/ui/service-health", "Services", toSummaryRow, agent.firstRows);
-  const advice = html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read" />`;
+  const { datacenter } = route.value;
+  const advice =
+    datacenter === agent.datacenter
+      ? html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read" />`
+      : html`<${Empty} text="Register a service with an agent of ${datacenter}." needs="service:read" />`;
   // The servers always register the service `consul`.
   const renderPage = ({ rows, FailedNodes = [], Omitted = { Services: 0, Instances: 0 } }) => html`
     <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} />
