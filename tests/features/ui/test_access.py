@@ -175,3 +175,12 @@ def test_name_that_token_may_not_read_gets_no_hint(tab: Tab, protected: Agent) -
         add_name(tab, "service identity", "payments")
     add_name(tab, "service identity", "shop")
     expect(tab.dialog.locator(".remark")).to_have_text(["", "shop: no such service."])
+
+
+def test_long_policy_is_not_cut_on_phone(tab: Tab, protected: Agent) -> None:
+    policy = protected.http("PUT", f"/v1/acl/policy?token={_ROOT}", {"Name": "long", "Rules": "# comment\n" * 100})
+    tab.page.add_init_script(f"sessionStorage.setItem('discovery.token', '{_ROOT}')")
+    tab.page.set_viewport_size({"width": 390, "height": 800})
+    tab.open(protected, f"dc1/acls/policies/{policy['ID']}")
+    tab.expect_text("# comment")
+    assert tab.page.locator(".side > div").evaluate("element => element.scrollHeight <= element.clientHeight + 1")
