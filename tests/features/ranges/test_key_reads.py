@@ -93,14 +93,17 @@ def test_stream_follows_its_key_group_and_names_what_it_lacks(cluster: RangeClus
         assert [summarize(inner), summarize(outer)] == [("key", "stream/ranged/shown")] * 2
 
 
+def read_notifications(connection: psycopg.Connection[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the payloads until a timeout. psycopg returns several at once if they have arrived together."""
+    while notifications := list(connection.notifies(timeout=TIMEOUT_SECONDS, stop_after=1)):
+        yield from (json.loads(each.payload) for each in notifications)
+
+
 def test_listen_and_history_continue_through_moves(cluster: RangeCluster) -> None:
     client, values = cluster.clients[0], list[tuple[bytes]]()
     with connect(client) as connection:
         connection.execute('LISTEN "kv:recorded/"')
-
-        def receive() -> dict[str, Any]:
-            [notification] = connection.notifies(timeout=TIMEOUT_SECONDS, stop_after=1)
-            return dict(json.loads(notification.payload))
+        receive = partial(next, read_notifications(connection))
 
         def write(value: bytes) -> None:
             values.append((value,))
@@ -168,11 +171,8 @@ def test_readers_follow_a_prefix_over_several_ranges(cluster: RangeCluster) -> N
             """Write a key, also while the leaders of the ranges are being spread over the servers."""
             return until(partial(client.put, key, value), f"a write of {key}")
 
-        def receive() -> Iterator[str]:
-            while notifications := list(connection.notifies(timeout=TIMEOUT_SECONDS, stop_after=1)):
-                yield from (json.loads(each.payload).get("Key", "reset") for each in notifications)
-
-        notified, streamed = receive(), (data.get("Key", name) for name, data in events)
+        notified = (payload.get("Key", "reset") for payload in read_notifications(connection))
+        streamed = (data.get("Key", name) for name, data in events)
         assert next(notified) == "reset"
         # Both ranges of a split cause a reset. None follows the first change of a key.
         for reader in (notified, streamed):
