@@ -166,7 +166,19 @@ def test_slow_statement_blocks_no_other_and_needs_its_key_to_be_cancelled(limite
         assert b"user request" in slow.result()[b"E"]
 
 
+def test_engine_of_a_token_starts_no_threads(limited: SqlAgent) -> None:
+    """Their stacks would count toward the limit on memory."""
+    limited.query("SELECT 1")
+    child = psutil.Process(limited.list_sql_processes()[-1])
+    before = child.num_threads()
+    limited.query("SELECT 1", limited.create_token("")["SecretID"])
+    # The pool for statements may have grown.
+    assert child.num_threads() <= before + 3
+
+
 def test_hostile_statements_harm_neither_the_agent_nor_later_clients(limited: SqlAgent) -> None:
+    """This is the last test of the module: the allocator keeps the memory of these statements for some seconds."""
+
     def attack(statement: str) -> str | None:
         """Return the SQLSTATE, or None if the process has ended."""
         until(lambda: can_connect(limited), "the process", 120)
@@ -186,13 +198,3 @@ def test_hostile_statements_harm_neither_the_agent_nor_later_clients(limited: Sq
     status = Path(f"/proc/{limited.list_sql_processes()[-1]}/status").read_text()
     # The code of the libraries is in memory too.
     assert int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10 < MAX_MEMORY_MIB + 200
-
-
-def test_engine_of_a_token_starts_no_threads(limited: SqlAgent) -> None:
-    """Their stacks would count toward the limit on memory."""
-    limited.query("SELECT 1")
-    child = psutil.Process(limited.list_sql_processes()[-1])
-    before = child.num_threads()
-    limited.query("SELECT 1", limited.create_token("")["SecretID"])
-    # The pool for statements may have grown.
-    assert child.num_threads() <= before + 3

@@ -14,7 +14,7 @@ from tests.cluster.test_tls_agents import SERVER_NAME, files
 from tests.transport.certificates import Authority
 
 from .agents import ACLS, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
-from .raw_client import RawClient, encode, find_state
+from .raw_client import SSL_REQUEST, RawClient, encode, find_state
 
 
 def has_ended(pid: int) -> bool:
@@ -70,6 +70,12 @@ def test_child_is_restarted_and_ends_with_the_agent(tmp_path: Path, monkeypatch:
                 connection.execute("SELECT 1")
 
 
+def offers_tls(agent: SqlAgent) -> bool:
+    with RawClient(agent) as client:
+        client.socket.sendall(SSL_REQUEST)
+        return client.socket.recv(1) == b"S"
+
+
 def test_client_agent_without_http_serves_with_an_issued_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     issuing = f"-hcl={files(authority, authority.issue('server', SERVER_NAME))} auto_encrypt {{ allow_tls = true }}"
@@ -84,6 +90,7 @@ def test_client_agent_without_http_serves_with_an_issued_certificate(tmp_path: P
             until(lambda: server.http("GET", f"/v1/catalog/node/c?token={MANAGEMENT_TOKEN}"), "the client agent", 120)
             until(lambda: server.http("GET", f"/v1/catalog/node/s?token={MANAGEMENT_TOKEN}"), "the server")
             (child,) = until(agent.list_sql_processes, "the process")
+            until(lambda: offers_tls(agent), "the certificate to reach the process")
             with RawClient(agent) as client:
                 assert b"c.example" in client.start_tls()
             with RawClient(agent) as client:
