@@ -73,11 +73,11 @@ async def test_register_sends_node_service_and_check(api: ApiHarness) -> None:
 
 
 @pytest.mark.parametrize("verb", ["register", "deregister"])
-async def test_catalog_writes_use_datacenter_of_the_body(api: ApiHarness, verb: str) -> None:
+async def test_catalog_writes_prefer_datacenter_of_the_body(api: ApiHarness, verb: str) -> None:
     await api.put(f"/v1/catalog/{verb}?dc=dc3", {"Node": "n", "Datacenter": "dc2"})
     assert api.delegate.last_request.datacenter == "dc2"
     await api.put(f"/v1/catalog/{verb}?dc=dc3", {"Node": "n"})
-    assert api.delegate.last_request.datacenter == "dc1"
+    assert api.delegate.last_request.datacenter == "dc3"
 
 
 async def test_deregister_ignores_address(api: ApiHarness) -> None:
