@@ -87,6 +87,7 @@ def test_entry_is_validated_reviewed_and_never_overwritten_unseen(tab: Tab, agen
     expect(tab.button("Edit")).to_be_visible()
     tab.expect_text('"Protocol": "grpc"')
 
+    tab.expected_failures = ["404"]  # The deletion may come between the two requests of a poll.
     tab.activate("Delete")
     tab.confirm("Delete entry")
     assert {"Kind": "service-defaults", "Name": _HOSTILE} not in agent.http("GET", "/v1/config-entries")
