@@ -72,7 +72,7 @@ INSTANCE = CheckServiceNode(
         ("ServiceMeta.none != x", True),
         ("x in ServiceMeta.none", False),
         ("x not in ServiceMeta.none", True),
-        ("ServiceMeta.none matches x", True),
+        ("ServiceMeta.none matches x", False),
         ("ServiceMeta.none not matches x", True),
         ("NodeMeta is empty", True),
         ("NodeMeta.rack == r1", False),
@@ -271,3 +271,27 @@ def test_generated_expression_equals_python_predicate(expression: Expression, no
 def test_arbitrary_text_is_compiled_or_refused(text: str) -> None:
     with suppress(FilterError):
         assert compile_filter(text, ServiceNode)(WEB) in (True, False)
+
+
+@pytest.mark.parametrize(
+    ("record", "selector"),
+    [
+        (WEB, "ServiceMeta.none"),
+        (WEB, "NodeMeta.none"),
+        (WEB, "ServiceTaggedAddresses.wan.Address"),
+        (INSTANCE, "Node.Meta.env"),
+        (INSTANCE, "Node.Locality.Zone"),
+        (AgentService(), "Proxy.DestinationServiceName"),
+    ],
+)
+@given(value=st.text("ab.", max_size=2))
+@settings(max_examples=10, deadline=None)
+def test_missing_text_satisfies_only_negative_operators(record: object, selector: str, value: str) -> None:
+    for positive, negative in (("==", "!="), ("contains", "not contains"), ("matches", "not matches")):
+        assert compile_filter(f'{selector} {positive} "{value}"', type(record))(record) is False
+        assert compile_filter(f'{selector} {negative} "{value}"', type(record))(record) is True
+
+
+def test_list_in_missing_part_is_empty() -> None:
+    assert compile_filter("Proxy.Upstreams is empty", AgentService)(AgentService()) is True
+    assert compile_filter("Proxy.Upstreams is not empty", AgentService)(AgentService()) is False

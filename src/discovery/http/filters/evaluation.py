@@ -1,13 +1,14 @@
 """Evaluation of filter expressions on records. Their syntax is in `syntax`.
 
 An expression is compiled for a record type. Selectors can name text, numbers, booleans, lists, maps, and the fields of nested
-records. A selector that leads through a list of records matches if any of the records matches.
+records. A selector that leads through a list of records matches if any of the records matches. A missing
+key or part is empty, and satisfies no other positive operator.
 
 Source: Consul's documentation of filtering. The error texts are those of Consul 1.8.7.
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Final, TypeVar, Union, get_args, get_origin
@@ -74,8 +75,19 @@ def _is_negative(comparison: Comparison) -> bool:
 
 
 def _compile_selector(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate:
-    """Compile the positive form of `comparison` for values of type `kind`. `path` leads from them to the compared value."""
+    """Compile the positive form of `comparison` for values of type `kind`. `path` leads from them to the compared value.
+
+    The predicate also accepts None, which stands for a missing key or part.
+    """
     kind = _without_none(kind)
+    matches = _compile_present(kind, path, comparison, patterns)
+    if path and get_origin(kind) is list:
+        return matches
+    result_if_missing = comparison.operator.endswith("Empty")
+    return lambda value: result_if_missing if value is None else matches(value)
+
+
+def _compile_present(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate:
     if path and (step := _compile_step(kind, path, comparison, patterns)):
         return step
     selector = ".".join(comparison.selector)
@@ -99,7 +111,7 @@ def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patt
         if _is_record(element):
             return _match_any_element(_compile_selector(element, path, comparison, patterns), comparison)
     if origin is dict and get_args(kind)[1] not in (object, Any):
-        return _match_map_value(name, _compile_selector(get_args(kind)[1], rest, comparison, patterns), comparison)
+        return _match_map_value(name, _compile_selector(get_args(kind)[1], rest, comparison, patterns))
     if not _is_record(kind) or name in _NOT_SELECTABLE:
         return None
     for field in _list_fields(kind):
@@ -123,17 +135,12 @@ def _match_any_element(matches: Predicate, comparison: Comparison) -> Predicate:
     return lambda items: any(matches(item) for item in items or ())
 
 
-def _match_map_value(key: str, matches: Predicate, comparison: Comparison) -> Predicate:
-    result_without_key = comparison.operator == "Matches"
-
-    def match(mapping: Mapping[str, Any] | None) -> bool:
-        return matches(mapping[key]) if mapping and key in mapping else result_without_key
-
-    return match
+def _match_map_value(key: str, matches: Predicate) -> Predicate:
+    return lambda mapping: matches(mapping.get(key))
 
 
 def _match_field(name: str, matches: Predicate) -> Predicate:
-    return lambda record: record is not None and matches(getattr(record, name))
+    return lambda record: matches(getattr(record, name))
 
 
 def _without_none(kind: Any) -> Any:
@@ -167,7 +174,7 @@ def _contains_text(value: str, _selector: str) -> Predicate:
 
 
 def _contains_item(value: str, _selector: str) -> Predicate:
-    return lambda items: bool(items) and value in items
+    return lambda items: value in items
 
 
 def _is_empty(_value: str, _selector: str) -> Predicate:
