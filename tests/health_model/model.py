@@ -96,7 +96,7 @@ class NodeModel:
         self.services[key] = service
         self.from_files.discard(key)
         if replace_checks:
-            kept = {fold(check_id) for check_id, _ in checks}
+            kept = {fold(check_id) for check_id, _ in checks} | {f"_service_maintenance:{key}"}
             self.checks = {name: check for name, check in self.checks.items() if check.service != key or name in kept}
         for check_id, check in checks:
             self.put_check(check_id, check, key, service.token)

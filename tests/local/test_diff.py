@@ -5,7 +5,7 @@ from collections.abc import Collection
 import msgspec
 import pytest
 
-from discovery.local.diff import CatalogView, NodeIdentity, find_overridden_tags, normalize_check, normalize_service, plan_sync
+from discovery.local.diff import CatalogView, NodeIdentity, normalize_check, normalize_service, plan_sync
 from discovery.local.entries import CheckEntry, ServiceEntry
 from discovery.model.duration import Duration
 from discovery.model.records import CheckDefinition, HealthCheck, Node, NodeService, ServiceAddress, Weights
@@ -97,16 +97,6 @@ def test_node_differences_are_planned(node: Node | None, differs: bool) -> None:
 def test_empty_node_fields_match_missing_ones() -> None:
     bare = NodeIdentity("n", "i", "a", "dc1", {}, {})
     assert not plan_sync(bare, {}, {}, CatalogView(Node("i", "n", "a", "dc1")))
-
-
-def test_catalog_tags_are_adopted_only_with_tag_override() -> None:
-    allowed = msgspec.structs.replace(WEB, enable_tag_override=True)
-    remote = msgspec.structs.replace(allowed, tags=["remote"])
-    entries = {"web": ServiceEntry(allowed, "", "remote")}
-    assert find_overridden_tags(entries, CatalogView(NODE, {"web": remote})) == {"web": ["remote"]}
-    assert find_overridden_tags(entries, CatalogView(NODE, {"web": allowed})) == {}
-    assert find_overridden_tags(entries, CatalogView(NODE, {"web": None})) == {}
-    assert find_overridden_tags({"web": ServiceEntry(WEB, "", "remote")}, CatalogView(NODE, {"web": remote})) == {}
 
 
 def test_normalized_records_are_equal_despite_missing_values() -> None:

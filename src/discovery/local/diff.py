@@ -4,7 +4,7 @@
 |---|---|---|
 | present | missing, or different | register |
 | missing | present | deregister, except service `consul` and check `serfHealth`, which belong to the leader |
-| present, `enable_tag_override` | different tags | adopt the tags of the catalog |
+| present, `enable_tag_override` | different tags | adopt the tags of the catalog, unless the owner's are newer |
 | node ID, spelling of its name, tagged addresses, meta or locality | different | register the node |
 
 Source: Consul documentation, "anti-entropy".
@@ -128,16 +128,6 @@ def is_other_instance(local: NodeService, remote: NodeService | None) -> bool:
     if remote is None:
         return False
     return (fold(local.service), local.address, local.port) != (fold(remote.service), remote.address, remote.port)
-
-
-def find_overridden_tags(services: Mapping[str, ServiceEntry], catalog: CatalogView) -> dict[str, list[str]]:
-    """Return the tags that the agent has to adopt from the catalog, by service ID."""
-    found: dict[str, list[str]] = {}
-    for key, entry in services.items():
-        remote = catalog.services.get(key)
-        if entry.service.enable_tag_override and remote is not None and remote.tags != entry.service.tags:
-            found[key] = remote.tags
-    return found
 
 
 def normalize_service(service: NodeService) -> NodeService:

@@ -1,7 +1,7 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
-The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`
-and `defaults` and the fields `check_ids` and `refused` are additions.
+The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`,
+`tags` and `defaults` and the fields `check_ids` and `refused` are additions.
 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file,
 which release 0.2.0 finds too. Those releases of Consul rename them back.
@@ -79,13 +79,23 @@ class SavedDrain(Record, frozen=True, kw_only=True):
     until: float = always(float)
 
 
+class SavedTags(Record, frozen=True, kw_only=True):
+    """Tags of a service with `enable_tag_override`: those that its owner has `defined`, and the `current` ones."""
+
+    service_id: str = always(str)
+    defined: list[str] = always(list)
+    current: list[str] = always(list)
+    is_synced: bool = always(bool)
+    """Whether the catalog has had the defined tags."""
+
+
 class SavedDefaults(Record, frozen=True, kw_only=True):
     """Configuration entry that applies to a proxy. Empty if it does not exist."""
 
     entry: dict[str, Any] = always(new_dict)
 
 
-T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedDefaults)
+T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults)
 
 
 class RegistrationStore:
@@ -98,6 +108,7 @@ class RegistrationStore:
         self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState)
         self.heartbeats: Folder[SavedHeartbeat] = Folder(data_dir and data_dir / "checks" / "alive", SavedHeartbeat)
         self.drains: Folder[SavedDrain] = Folder(data_dir and data_dir / "services" / "draining", SavedDrain)
+        self.tags: Folder[SavedTags] = Folder(data_dir and data_dir / "services" / "tags", SavedTags)
         self._consul_defaults = data_dir and data_dir / "services" / "configs"
         self.services.rename_foreign_files(attrgetter("service.id"))
         self.checks.rename_foreign_files(attrgetter("check.check_id"))

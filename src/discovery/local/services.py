@@ -71,6 +71,7 @@ from .registry import Registry
 from .settings import Settings
 from .sidecar import sidecar_id
 from .states import CheckStates, hash_target
+from .tag_overrides import TagOverrides
 
 _log = logging.getLogger(__name__)
 
@@ -110,6 +111,7 @@ class LocalState:
         self._http = HttpClient()
         self._registry = Registry(settings.datacenter)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
+        self.tag_overrides = TagOverrides(self._store.tags)
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
@@ -133,6 +135,7 @@ class LocalState:
                 self._restore_check(saved_check, dropped)
         self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
+        self.tag_overrides.finish_start(self._registry.services)
         self._states.save_heartbeat()
         self._tasks.spawn(keep_running(self._states.save_heartbeats_forever))
         self._tasks.spawn(keep_running(self._reap_forever))
@@ -197,7 +200,7 @@ class LocalState:
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
         """Register a service through the API. Raises `DiscoveryError`. An invalid definition changes nothing.
 
-        `permit` gets the service, its sidecar and their checks.
+        `permit` gets the service, its sidecar and their checks. No registration ends a maintenance mode.
         """
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
         checks = [check for service in prepared for check in service.checks]
@@ -209,11 +212,12 @@ class LocalState:
         if replace_existing_checks:
             new_ids = {check.check_id for check in prepared[0].checks}
             for check_id in set(self._registry.check_ids_of(prepared[0].service_id)) - new_ids:
-                self.remove_check(check_id)
+                if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
+                    self.remove_check(check_id)
 
     def _register(self, prepared: PreparedService) -> None:
         """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""
-        entry = _create_entry(prepared, REMOTE)
+        entry = self._define(prepared, REMOTE)
         is_new = prepared.service_id not in self._registry.services
         has_new_checks = any(check.check_id not in self._registry.checks for check in prepared.checks)
         try:
@@ -226,6 +230,10 @@ class LocalState:
             if is_new and prepared.service_id in self._registry.services:
                 self.remove_service(prepared.service_id)
             raise
+
+    def _define(self, prepared: PreparedService, source: str) -> ServiceEntry:
+        service = self.tag_overrides.define(create_node_service(prepared.spec), self.registration(prepared.service_id))
+        return ServiceEntry(service, prepared.spec.token, source, prepared.sidecar)
 
     def _put_service(self, entry: ServiceEntry, *, save: bool = True) -> None:
         present = self._registry.services.get(entry.service.id)
@@ -283,6 +291,7 @@ class LocalState:
         self._registered_at.pop(service_id, None)
         self._refused.pop(service_id, None)
         self._store.remove_service(service_id)
+        self.tag_overrides.remove(service_id)
         for check_id in list(self._registry.check_ids_of(service_id)):
             self.remove_check(check_id)
         self._registry.remove_service(service_id)
@@ -316,6 +325,7 @@ class LocalState:
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace the tags of a service with `enable_tag_override` by those of the catalog."""
         entry = self._registry.services[service_id].as_registered
+        self.tag_overrides.record_synced(entry.service, tags)
         self._put_service(msgspec.structs.replace(entry, service=msgspec.structs.replace(entry.service, tags=tags)))
 
     # --- Checks ------------------------------------------------------------------------------------------------------
@@ -570,6 +580,9 @@ class LocalState:
         changes.
         """
         definitions = prepare_file_definitions(services, checks, self._settings, self._registry.services, self._registry.checks)
+        # These come first: a sidecar that now has its own definition must not be removed with its parent, and lose maintenance.
+        for service in definitions.services.values():
+            self._put_service(self._define(service, FILE))
         for service_id in [key for key, entry in self._registry.services.items() if entry.source == FILE]:
             # The removal of a service may already have removed its sidecar.
             if service_id not in definitions.services and service_id in self._registry.services:
@@ -577,8 +590,6 @@ class LocalState:
         for check_id in [key for key, entry in self._registry.checks.items() if entry.source == FILE]:
             if check_id not in definitions.checks:
                 self.remove_check(check_id)
-        for service in definitions.services.values():
-            self._put_service(_create_entry(service, FILE))
         separate = {assign_check_id(check).check_id for check in checks}
         for check in definitions.checks.values():
             self._put_check(check, FILE, unset_duration=_ZERO_DURATION if check.check_id in separate else "")
@@ -680,10 +691,6 @@ class LocalState:
                 values = fields(service=service_id, check=check_id, timeout=f"{limit:g}s")
                 _log.info("service deregistered, one of its checks was critical for too long", extra=values)
                 self.remove_service(service_id)
-
-
-def _create_entry(prepared: PreparedService, source: str) -> ServiceEntry:
-    return ServiceEntry(create_node_service(prepared.spec), prepared.spec.token, source, prepared.sidecar)
 
 
 def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:

@@ -56,7 +56,6 @@ from .diff import (
     CatalogView,
     NodeIdentity,
     SyncPlan,
-    find_overridden_tags,
     hides_failure,
     is_in_catalog,
     is_other_instance,
@@ -331,8 +330,6 @@ class Syncer:
             raise
         if failed_at:
             self._local.discard_restored_results()
-        for service_id, tags in find_overridden_tags(self._local.service_entries, self._catalog).items():
-            self._local.adopt_tags(service_id, tags)
         missing = FoldedDict((key, None) for key in self._local.service_entries if key not in self._catalog.services)
         for key, entry in self._local.service_entries.items():
             if (remote := self._catalog.services.get(key)) is not None and fold(remote.service) == fold(entry.service.service):
@@ -403,14 +400,8 @@ class Syncer:
 
     async def _read_catalog(self) -> tuple[CatalogView, int]:
         """Return the records of this node, and the index at which it was marked as failed, or 0 if it is not."""
-        request = NodeSpecificRequest(
-            datacenter=self._identity.datacenter,
-            token=self._tokens.node_token,
-            node=self._identity.name,
-            # A server without a first leader refuses a stale read, but holds any other read until the election.
-            allow_stale=self._has_synced,
-            max_stale_duration=_MAX_STALE_NS,
-        )
+        # A server without a first leader refuses a stale read, but holds any other read until the election.
+        request = self._create_read(allow_stale=self._has_synced)
         services = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
         checks = await self._delegate.call(methods.HEALTH_NODE_CHECKS, request)
         view = CatalogView(
@@ -421,16 +412,57 @@ class Syncer:
         failed = (check for check in checks.health_checks if check.check_id == SERF_CHECK_ID and check.status == CRITICAL)
         return view, next((check.modify_index for check in failed), 0)
 
+    def _create_read(self, *, allow_stale: bool) -> NodeSpecificRequest:
+        return NodeSpecificRequest(
+            datacenter=self._identity.datacenter,
+            token=self._tokens.node_token,
+            node=self._identity.name,
+            allow_stale=allow_stale,
+            max_stale_duration=_MAX_STALE_NS,
+        )
+
+    async def _adopt_tags(self, service_ids: Iterable[str]) -> bool:
+        """Adopt the tags that other programs have set, before these services are registered. Return whether the plan is outdated.
+
+        Read them from the leader: the view may lack an override, and a follower may lack the owner's last change.
+        """
+        entries, overrides = self._local.service_entries, self._local.tag_overrides
+        if not any(entries[key].service.enable_tag_override and not overrides.is_pending(key) for key in service_ids):
+            return False
+        try:
+            reply = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, self._create_read(allow_stale=False))
+        except DiscoveryError as error:
+            if not is_refusal(error):
+                raise
+            # The tokens of the services may still be valid.
+            return True
+        for remote in map(normalize_service, reply.node_services.services or ()):
+            if remote.id in entries and entries[remote.id].service.enable_tag_override and overrides.may_adopt(remote):
+                self._local.adopt_tags(remote.id, remote.tags)
+                if self._catalog.services.get(remote.id) is not None:
+                    self._catalog.services[remote.id] = remote
+        return True
+
+    def _record_synced_tags(self) -> None:
+        for key, entry in self._local.service_entries.items():
+            if entry.service.enable_tag_override and self._catalog.services.get(key) == entry.service:
+                self._local.tag_overrides.record_synced(entry.service, entry.service.tags)
+
     async def _push(self) -> None:
         """Push all differences to the catalog. Raises `PushFailed`."""
         self._dirty = False
         self._errors.clear()
         plan = self._plan()
+        if await self._adopt_tags(plan.register_services):
+            plan = self._plan()
         if moved := [check_id for check_id in plan.register_checks if self._has_moved(check_id)]:
             await self._run_all(self._release_moved_check(check_id) for check_id in moved)
             plan = self._plan()
-        if plan:
-            await self._execute(plan)
+        try:
+            if plan:
+                await self._execute(plan)
+        finally:
+            self._record_synced_tags()
         self._raise_first_error()
 
     def _plan(self) -> SyncPlan:
