@@ -123,7 +123,7 @@ class ServerMode:
         consul = {
             "acl": "enabled" if self._options.acl.enabled else "disabled",
             "bootstrap": str(settings.is_bootstrap_server(self._options)).lower(),
-            "known_datacenters": str(len(self._gossip.datacenters())),
+            "known_datacenters": str(len(self._server.context.datacenters.list_by_distance())),
             "leader": str(replica.is_leader).lower(),
             "leader_addr": replica.leader_address,
             "server": "true",

@@ -14,7 +14,7 @@ from discovery.model.distance import distance
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Coordinate, NodeCoordinate
 from discovery.model.requests import DatacenterMap
-from discovery.model.server_members import ALIVE, Member, ServerMember, parse_server
+from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, parse_server
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 
 
@@ -83,10 +83,10 @@ class Datacenters:
         return [DatacenterMap(datacenter=name, area_id="wan", coordinates=nodes[name]) for name in sorted(nodes)]
 
     def _servers(self) -> Iterable[tuple[str, ServerMember]]:
-        """Yield all servers with their names in the WAN pool."""
+        """Yield the servers that have not left, with their names in the WAN pool. A failed server is expected to return."""
         for member in self._pool.members():
             server = parse_server(member)
-            if server is not None:
+            if server is not None and server.status != LEFT:
                 yield member.name, server
 
 
