@@ -36,8 +36,6 @@ CONSUL_NAMES = {
     "consul_dns_domain_query": "summary",
     "consul_catalog_register": "summary",
     "consul_kvs_apply": "summary",
-    "consul_session_ttl_active": "gauge",
-    "consul_autopilot_healthy": "gauge",
     "consul_acl_blocked_service_registration": "counter",
     "consul_runtime_alloc_bytes": "gauge",
     "consul_runtime_task_failures": "counter",

@@ -21,6 +21,7 @@ from .test_tls_agents import SERVER_NAME, files
 FOLDER = Path(__file__).parents[2] / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
+OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled")
 
 
 @needs("promtool")
@@ -68,7 +69,8 @@ def query(address: str, expression: str) -> object:
 def test_agents_provide_all_series_of_rules_and_panels(prometheus: str) -> None:
     for rule in RULES:
         for selector in SELECTOR.findall(rule["expr"]):
-            until(partial(query, prometheus, f"count(count by (instance) ({selector})) == 2"), f"{selector} of both agents")
+            count = 1 if OF_LEADER.search(selector) else 2
+            until(partial(query, prometheus, f"count(count by (instance) ({selector})) == {count}"), f"{count} of {selector}")
         query(prometheus, rule["expr"])
     for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:
         for target in panel.get("targets", ()):

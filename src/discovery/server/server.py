@@ -143,6 +143,7 @@ class Server:
         self.store = storage.store
         self.raft_node = self._create_raft_node(storage)
         self.replica = self.raft_node.replica
+        metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
         self.raft_node.addresses.is_trusted = self._proofs.is_trusted
         self._bootstrap = self._create_bootstrap()

@@ -165,11 +165,11 @@ class Histogram(Sample):
 
 
 class Gauge:
-    """Current value: the last one that was `set`, or the result of `read`."""
+    """Current value: the last one that was `set`, or the result of `read`, which returns None if it is unknown."""
 
     __slots__ = ("_value", "read")
 
-    def __init__(self, read: Callable[[], float] | None = None) -> None:
+    def __init__(self, read: Callable[[], float | None] | None = None) -> None:
         self._value: float | None = None
         self.read = read
 
@@ -178,12 +178,12 @@ class Gauge:
 
     @property
     def value(self) -> float:
-        return float(self.read()) if self.read is not None else self._value or 0.0
+        return float((self.read() if self.read is not None else self._value) or 0.0)
 
     @property
     def has_value(self) -> bool:
         """Whether this agent measures the value. For example, a client agent has no Raft index."""
-        return self.read is not None or self._value is not None
+        return (self.read() if self.read is not None else self._value) is not None
 
 
 Instrument = Counter | Gauge

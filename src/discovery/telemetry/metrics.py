@@ -75,7 +75,7 @@ class _Series(msgspec.Struct, frozen=True):
 
 
 class Metrics:
-    """All series of an agent. Those without labels exist from the start.
+    """All series of an agent. Those without labels exist from the start, except the gauges of the leader.
 
     `host` is part of the names of gauges (empty: `telemetry.disable_hostname`). `node` is the value of the label `node`. Use this
     class only on the event loop.
@@ -91,6 +91,8 @@ class Metrics:
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
         self._window_ended = asyncio.Event()
+        self.is_leader: Callable[[], bool] = lambda: False
+        """Returns whether this agent reports the gauges of the leader."""
         self.raft_observer = RaftObserver()
         """A feature may replace it. It misses the events before that, such as the first election."""
         self._declare_raft()
@@ -175,16 +177,17 @@ class Metrics:
         self.raft_commit_num_logs = self._gauge("raft.commitNumLogs", "Entries of the last commit")
         self.raft_applied_index = self._gauge("raft.applied_index", "Last applied index")
         self.raft_last_index = self._gauge("raft.last_index", "Last index of the log")
-        self.raft_commit_stalled_seconds = self._gauge(
+        self.raft_commit_stalled_seconds = self._leader_gauge(
             "raft.commit_stalled_seconds", "Time for which the leader has committed none of its entries, or 0"
         )
+        self.raft_commit_stalled_seconds.set(0)
         self.raft_disk_free_bytes = self._gauge("raft.disk_free_bytes", "Free space on the disk with the Raft log")
         self.raft_disk_low = self._gauge("raft.disk_low", "1 if writes are refused because the disk is almost full")
         self.raft_leader_contact = self._sample(
             "raft.leader.lastContact", "Time since the last reply of a follower, on the leader"
         )
         self.raft_leader_dispatch_log = self._sample("raft.leader.dispatchLog", "Time to write entries to the leader's disk")
-        self.raft_leader_dispatch_num_logs = self._gauge("raft.leader.dispatchNumLogs", "Entries of the last write")
+        self.raft_leader_dispatch_num_logs = self._leader_gauge("raft.leader.dispatchNumLogs", "Entries of the last write")
         self.raft_fsm_apply = self._sample("raft.fsm.apply", "Time to apply committed entries")
         self.raft_fsm_snapshot = self._sample("raft.fsm.snapshot", "Time to capture the state")
         self.raft_fsm_restore = self._sample("raft.fsm.restore", "Time to restore the state")
@@ -197,8 +200,8 @@ class Metrics:
         self.leader_reconcile = self._sample("leader.reconcile", "Time to compare the members with the catalog")
         self.leader_reconcile_member = self._sample("leader.reconcileMember", "Time to update one member in the catalog")
         self.leader_reap_tombstones = self._sample("leader.reapTombstones", "Time to remove tombstones of deleted keys")
-        self.autopilot_healthy = self._gauge("autopilot.healthy", "1 if all servers are healthy")
-        self.autopilot_failure_tolerance = self._gauge(
+        self.autopilot_healthy = self._leader_gauge("autopilot.healthy", "1 if all servers are healthy")
+        self.autopilot_failure_tolerance = self._leader_gauge(
             "autopilot.failure_tolerance", "Number of voters that can fail without an outage"
         )
         self.server_is_leader = self._gauge("server.isLeader", "1 on the leader")
@@ -276,7 +279,7 @@ class Metrics:
         self.session_apply = self._sample("session.apply", "Total time of a session write")
         self.session_renew = self._sample("session.renew", "Time to renew a session")
         self.session_ttl_invalidate = self._sample("session_ttl.invalidate", "Time to invalidate an expired session")
-        self.session_ttl_active = self._gauge("session_ttl.active", "Sessions with a running TTL")
+        self.session_ttl_active = self._leader_gauge("session_ttl.active", "Sessions with a running TTL")
         self.txn_apply = self._sample("txn.apply", "Total time of a transaction")
         self.txn_read = self._sample("txn.read", "Time of a read-only transaction")
         self.prepared_query_apply = self._sample("prepared-query.apply", "Time to change a prepared query")
@@ -314,14 +317,19 @@ class Metrics:
         self.backup_size_bytes = self._gauge("backup.size_bytes", "Size of the newest backup")
         self.backup_overdue_seconds = self._gauge("backup.overdue_seconds", "Time since the next backup became due")
         self.backup_consecutive_failures = self._gauge("backup.consecutive_failures", "Failed backups since the last success")
-        self.ranges_count = self._gauge("ranges.count", "Ranges of the KV store")
-        self.ranges_unhealthy = self._gauge("ranges.unhealthy", "Ranges without a leader, or with a replica that is not healthy")
-        self.ranges_without_leader = self._gauge("ranges.without_leader", "Ranges whose keys are unavailable")
-        self.ranges_failure_tolerance = self._gauge("ranges.failure_tolerance", "Replicas that the weakest range may lose")
-        self.ranges_size_bytes = self._gauge("ranges.size_bytes", "Size of the keys and values in all ranges")
-        self.ranges_max_size_usage = self._gauge("ranges.max_size_usage", "Highest share of its size limit that a prefix uses")
-        for alerting in (self.ranges_unhealthy, self.ranges_without_leader, self.ranges_max_size_usage):
-            alerting.set(0)
+        self.ranges_count = self._leader_gauge("ranges.count", "Ranges of the KV store")
+        self.ranges_unhealthy = self._leader_gauge(
+            "ranges.unhealthy", "Ranges without a leader, or with a replica that is not healthy"
+        )
+        self.ranges_without_leader = self._leader_gauge("ranges.without_leader", "Ranges whose keys are unavailable")
+        self.ranges_failure_tolerance = self._leader_gauge("ranges.failure_tolerance", "Replicas that the weakest range may lose")
+        self.ranges_size_bytes = self._leader_gauge("ranges.size_bytes", "Size of the keys and values in all ranges")
+        self.ranges_max_size_usage = self._leader_gauge(
+            "ranges.max_size_usage", "Highest share of its size limit that a prefix uses"
+        )
+        totals = self.ranges_count, self.ranges_size_bytes
+        for gauge in (*totals, self.ranges_unhealthy, self.ranges_without_leader, self.ranges_max_size_usage):
+            gauge.set(0)
         self.sql_connections = self._gauge("sql.connections", "Clients that are logged in to the SQL port")
         self.sql_request = self._sample("sql.request", "Time to process the statements that a client sent together")
         self.sql_restarts = self._counter("sql.restarts", "Unexpected ends of the SQL process")
@@ -359,6 +367,14 @@ class Metrics:
     def _gauge(self, name: str, text: str) -> Gauge:
         gauge = Gauge()
         self._add(name, "gauge", text, gauge)
+        return gauge
+
+    def _leader_gauge(self, name: str, text: str) -> Gauge:
+        """Declare a gauge that only the leader knows. Other agents omit it: alerts would take 0 or an old value for true."""
+        gauge = Gauge()
+        self._series.append(
+            _Series(name, "gauge", text, (), lambda: [((), gauge)] if self.is_leader() and gauge.has_value else [])
+        )
         return gauge
 
     def _counter_family(self, name: str, text: str, *labels: str) -> Family[Counter]:

@@ -19,9 +19,14 @@ from discovery.model.records import AutopilotConfig, RaftServer
 from discovery.raft.messages import Heartbeat, Message
 from discovery.server.leader import autopilot
 from discovery.server.leader.autopilot import DEFAULTS
+from discovery.telemetry.statsd import LineEncoder
 from tests.server.rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster, wait_until
 
 SHORT_INTERVALS: dict[str, Any] = {"autopilot_interval": 0.2, "server_health_interval": 0.1}
+LEADER_GAUGES = {
+    *("autopilot_healthy", "autopilot_failure_tolerance", "raft_leader_dispatchNumLogs", "raft_commit_stalled_seconds"),
+    *("session_ttl_active", "ranges_count", "ranges_unhealthy", "ranges_without_leader", "ranges_size_bytes"),
+}
 
 
 def settings(**changes: Any) -> AutopilotConfig:
@@ -429,3 +434,24 @@ async def test_entries_in_flight_do_not_make_a_distant_server_unhealthy(tmp_path
             await write_until(is_healthy=True)
         with mock.patch.object(distant.server.replica, "receive", receive_heartbeats):
             await write_until(is_healthy=False)
+
+
+def list_leader_gauges(node: Node) -> list[set[str]]:
+    """Return which gauges of the leader a server reports as JSON, to Prometheus and to StatsD."""
+    outputs = (
+        str(node.metrics.as_json()["Gauges"]),
+        "".join(line for line in node.metrics.as_prometheus().decode().splitlines() if not line.startswith("#")),
+        str(list(LineEncoder(node.metrics, None).encode_changes())),
+    )
+    return [{name for name in LEADER_GAUGES if name in output.replace(".", "_")} for output in outputs]
+
+
+async def test_only_present_leader_reports_its_gauges(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        first = await cluster.wait_for_reconciliation()
+        second = (await cluster.followers())[0]
+        assert list_leader_gauges(second) == [set()] * 3
+        assert list_leader_gauges(first) == [LEADER_GAUGES] * 3
+        await first.server.replica.transfer_leadership(second.id)
+        await wait_until(lambda: list_leader_gauges(second) == [LEADER_GAUGES] * 3, "the gauges of the new leader")
+        assert list_leader_gauges(first) == [set()] * 3

@@ -1,4 +1,4 @@
-"""Metrics for the health of all ranges. The main leader reports them; on other servers they are 0."""
+"""Metrics for the health of all ranges. Only the main leader reports them."""
 
 from collections.abc import Callable
 
@@ -8,15 +8,21 @@ from discovery.telemetry import Metrics
 from .schema.control import RangeList
 
 
-def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeList]) -> None:
-    """Compute the gauges from `read_status` when they are read. It returns an empty list unless this server leads."""
-    metrics.state_kv_entries.read = lambda: main.usage().keys + sum(each.keys for each in read_status().ranges)
-    metrics.ranges_count.read = lambda: len(read_status().ranges)
-    metrics.ranges_unhealthy.read = lambda: sum(not each.healthy for each in read_status().ranges)
-    metrics.ranges_without_leader.read = lambda: sum(not each.leader for each in read_status().ranges)
-    metrics.ranges_failure_tolerance.read = lambda: min((each.failure_tolerance for each in read_status().ranges), default=0)
-    metrics.ranges_size_bytes.read = lambda: sum(each.size for each in read_status().ranges)
-    metrics.ranges_max_size_usage.read = lambda: _find_highest_usage(read_status())
+def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeList | None]) -> None:
+    """Compute the gauges from `read_status` when they are read. It returns None while this server has no reports."""
+
+    def reading(compute: Callable[[RangeList], float | None]) -> Callable[[], float | None]:
+        return lambda: None if (status := read_status()) is None else compute(status)
+
+    metrics.state_kv_entries.read = lambda: main.usage().keys + sum(each.keys for each in (read_status() or RangeList()).ranges)
+    metrics.ranges_count.read = reading(lambda status: len(status.ranges))
+    metrics.ranges_unhealthy.read = reading(lambda status: sum(not each.healthy for each in status.ranges))
+    metrics.ranges_without_leader.read = reading(lambda status: sum(not each.leader for each in status.ranges))
+    metrics.ranges_failure_tolerance.read = reading(
+        lambda status: min((each.failure_tolerance for each in status.ranges), default=None)
+    )
+    metrics.ranges_size_bytes.read = reading(lambda status: sum(each.size for each in status.ranges))
+    metrics.ranges_max_size_usage.read = reading(_find_highest_usage)
 
 
 def _find_highest_usage(status: RangeList) -> float:

@@ -16,7 +16,6 @@ from .leader import main
 from .leader.link import LeaderLink
 from .process.manager import ProcessManager
 from .routing import server as routing
-from .schema.control import RangeList
 
 
 class ServerRanges(NamedTuple):
@@ -33,7 +32,7 @@ def install(server: ServerContext) -> ServerRanges:
     controller = Controller(server, link, processes.groups.call)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
-    gauges.install(server.metrics, server.store, lambda: controller.status() if controller.reports.are_known else RangeList())
+    gauges.install(server.metrics, server.store, controller.find_status)
     external_data = ExternalData(
         attach=partial(save.attach, server, processes.groups),
         restore=Restorer(server, controller, link.propose).restore,

@@ -55,6 +55,10 @@ class Controller:
         """Return the state of all ranges. Only the main leader has reports (`reports.are_known`)."""
         return status.build_list(self.reports.get_survey())
 
+    def find_status(self) -> RangeList | None:
+        """Return the state of all ranges, or None if there are ranges and this server has no reports of them."""
+        return self.status() if self.reports.are_known or not self.reports.get_survey().table.ranges else None
+
     async def change_table(self, change: Callable[[Survey], RangeTable]) -> None:
         """Store the table that `change` returns, and call it again if another change came first. Raises `DiscoveryError`."""
         while True:
