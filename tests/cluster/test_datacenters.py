@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, fresh_address, until
+from discovery.model.server_members import LEFT
+
+from .agents import Agent, Cluster, fresh_address, running, until
 
 FIRST_KEY, SECOND_KEY = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
@@ -139,3 +141,46 @@ def test_invalid_gossip_key_is_refused_and_not_stored(datacenters: tuple[Agent, 
     assert status == 400
     assert b"key size must be 16, 24 or 32 bytes" in body
     assert all(list(ring["Keys"]) == [FIRST_KEY] for ring in local.http("GET", "/v1/operator/keyring", timeout=60))
+
+
+def list_datacenters(agent: Agent) -> list[str]:
+    names: list[str] = agent.http("GET", "/v1/catalog/datacenters")
+    assert [each["Datacenter"] for each in agent.http("GET", "/v1/coordinate/datacenters")] == names
+    return names
+
+
+def read_wan_status(agent: Agent, name: str) -> int:
+    return next(int(each["Status"]) for each in agent.http("GET", "/v1/agent/members?wan=1") if each["Name"] == name)
+
+
+def test_datacenter_that_has_left_is_not_listed_until_it_returns(datacenters: tuple[Agent, Agent, Agent]) -> None:
+    local, remote, client = datacenters
+    remote.http("PUT", "/v1/agent/leave", timeout=60)
+    remote.wait()
+    until(lambda: read_wan_status(local, "s2.dc2") == LEFT, "the leave")
+    assert list_datacenters(client) == ["dc1"]
+    assert local.http("GET", "/v1/agent/self")["Stats"]["consul"]["known_datacenters"] == "1"
+    assert client.http("GET", "/v1/operator/usage?global")["Usage"].keys() == {"dc1"}
+    assert {ring["Datacenter"] for ring in local.http("GET", "/v1/operator/keyring", timeout=60)} == {"dc1"}
+    remote.start()
+    until(partial(knows_both_datacenters, client), "the return")
+    assert list_datacenters(client) == ["dc1", "dc2"]
+
+
+def test_server_that_returns_as_client_is_no_server_anywhere(tmp_path: Path) -> None:
+    fast_wan = '-hcl=gossip_wan { probe_interval = "500ms" probe_timeout = "250ms" suspicion_mult = 3 }'
+    with running(Cluster(tmp_path, 3, flags=[fast_wan])) as cluster:
+        former, (other, _) = cluster.leader(), cluster.followers()
+
+        def count_servers() -> set[int]:
+            voters = [each for each in other.http("GET", "/v1/operator/raft/configuration")["Servers"] if each["Voter"]]
+            wan = other.http("GET", "/v1/coordinate/datacenters")[0]["Coordinates"]
+            return {len(voters), len(other.dns("consul.service.consul").rr), len(wan)}
+
+        until(lambda: count_servers() == {3}, "three servers")
+        former.kill()
+        former.flags = former.flags[2:]
+        former.start()
+        until(lambda: count_servers() == {2}, "two servers")
+        assert read_wan_status(other, f"{former.name}.dc1") == LEFT
+        assert former.ready().put("a", b"1")

@@ -8,6 +8,8 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
+import msgspec
+
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
@@ -19,7 +21,16 @@ from discovery.model.feature import Feature
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.requests import KeyRequest, KVSRequest, QueryOptions
-from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
+from discovery.model.server_members import (
+    ALIVE,
+    CONFIRMATION_TIME,
+    FAILED,
+    LEFT,
+    Member,
+    ServerMember,
+    find_servers,
+    parse_server,
+)
 from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -147,6 +158,9 @@ class ClientMode:
 
     def on_member_changed(self, member: Member) -> None:
         server = parse_server(member)
+        if server is None and member.name in self._known_servers:
+            # It has returned as a client, possibly before gossip noticed its failure.
+            server = msgspec.structs.replace(self._known_servers[member.name], status=LEFT)
         if server is None or server.datacenter != self._datacenter:
             return
         self._features.on_server_changed(member)

@@ -37,7 +37,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import KeyringRequest, KeyringResponse
-from discovery.model.server_members import ALIVE, parse_server
+from discovery.model.server_members import ALIVE, FAILED, parse_server
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -231,6 +231,7 @@ class GossipPools:
                 _log_member_event(event, member, "LAN")
                 self._mode.on_member_changed(member)
                 self._flood_join_wan(member)
+                self._remove_clients_from_wan()
                 if parse_server(member) is not None:
                     self._lan_goal.changed.set()
             case MemberMoved():
@@ -281,6 +282,19 @@ class GossipPools:
                 error=error.text,
             )
 
+    def _remove_clients_from_wan(self) -> None:
+        """Mark the failed servers of the WAN pool as left that have returned as clients."""
+        suffix = f".{self._options.datacenter}"
+        failed = {each.name for each in self.wan_members() if each.status == FAILED and each.name.endswith(suffix)}
+        for member in self.members() if failed else ():
+            if member.name + suffix in failed and member.status == ALIVE and parse_server(member) is None:
+                # The pool may be in the middle of reporting its events.
+                self._tasks.spawn(self._force_leave_wan(member.name + suffix))
+
+    async def _force_leave_wan(self, name: str) -> None:
+        if self.wan is not None and any(each.name == name and each.status == FAILED for each in self.wan_members()):
+            self.wan.force_leave(name)
+
     # --- Events of the WAN pool --------------------------------------------------------------------------------------
 
     def _on_wan_event(self, event: Event) -> None:
@@ -289,6 +303,7 @@ class GossipPools:
                 _log_member_event(event, member, "WAN")
                 self._mode.on_wan_changed()
                 self._wan_goal.changed.set()
+                self._remove_clients_from_wan()
             case MemberMoved():
                 _log_move(event, "WAN")
             case MemberUpdated() | MemberReaped():
@@ -317,10 +332,6 @@ class GossipPools:
     def count_alive(self, *, servers: bool) -> int:
         """Return how many servers, or how many clients, of the LAN pool are alive."""
         return sum(1 for member in self.members() if member.status == ALIVE and (parse_server(member) is not None) is servers)
-
-    def datacenters(self) -> set[str]:
-        """Return the names of all known datacenters."""
-        return {self._options.datacenter, *(member.tags.get("dc", "") for member in self.wan_members())}
 
     def rejected_peers(self) -> Mapping[str, str]:
         """Return why the LAN pool rejected messages lately, by IP address of the sender."""

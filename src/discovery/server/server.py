@@ -271,6 +271,7 @@ class Server:
             may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
             is_trusted=self._proofs.is_trusted,
             keeps_dead_servers=lambda: self.autopilot.hooks.keeps_dead_servers(),
+            is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
             metrics=self._metrics,
             log=self._log,
         )

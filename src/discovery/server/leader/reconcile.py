@@ -4,6 +4,7 @@
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - Members that left or were reaped are deregistered.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
+- A server that returns as a client, with its ID or its name, loses both.
 - Nodes without the check `serfHealth` are external nodes, and remain unchanged.
 
 Gossip may be wrong or forged. A server that still replies in Raft is never removed from the Raft configuration, and keeps its
@@ -42,6 +43,7 @@ from discovery.model.server_members import (
     SYNCED_TAG,
     Member,
     ServerMember,
+    find_servers,
     parse_server,
 )
 from discovery.raft.messages import Server
@@ -61,6 +63,7 @@ _MAX_SYNC_WAIT: Final = 30.0
 """Seconds for which a member that returns stays critical if its agent does not report a sync."""
 _SILENT_SYNC_WAIT: Final = 8.0
 """The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
+_RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
 
@@ -70,6 +73,7 @@ class Reconciler:
 
     `members` returns the LAN pool. `has_contact` returns whether a server replies in Raft, and `address_of` the address at which
     it is reached, both by server id. `is_trusted` returns whether a server may move to the address of a member.
+    `is_needed` returns whether another Raft group has no majority without a server.
     """
 
     def __init__(
@@ -85,6 +89,7 @@ class Reconciler:
         may_join: Callable[[ServerMember], bool],
         is_trusted: Callable[[Member], bool],
         keeps_dead_servers: Callable[[], bool],
+        is_needed: Callable[[ServerId], bool],
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
@@ -96,7 +101,7 @@ class Reconciler:
         self._may_join = may_join
         self._is_trusted = is_trusted
         self._keeps_dead_servers = keeps_dead_servers
-        self._limited_log = RateLimitedLog(log)
+        self._is_needed = is_needed
         self._replica = replica
         self._store = store
         self._datacenter = datacenter
@@ -107,6 +112,8 @@ class Reconciler:
         """Latest report of gossip that Raft contradicts, by server id."""
         self._new_ids: dict[str, tuple[str, float]] = {}
         """New node IDs of members, by name, and since when the members have them."""
+        self._server_ids: dict[str, ServerId] = {}
+        """IDs of servers by their folded name. A client that takes over the name may replace the ID in the catalog."""
         self._returned: dict[str, tuple[int, float]] = {}
         """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
         self._limited_log = RateLimitedLog(log)
@@ -165,6 +172,8 @@ class Reconciler:
     async def _reconcile(self, member: Member) -> None:
         if member.tags.get("dc", self._datacenter) != self._datacenter:
             return
+        if (server := parse_server(member)) is not None:
+            self._server_ids[fold(member.name)] = server.id
         if member.status == ALIVE:
             await self._register_alive(member)
         elif member.status == FAILED:
@@ -188,6 +197,9 @@ class Reconciler:
             self.queue.postpone(member)
             return
         server = parse_server(member)
+        if server is None and not await self._remove_former_server(member):
+            self.queue.postpone(member)
+            return
         if server is not None and not await self._add_to_raft(server, member):
             self.queue.postpone(member)
         await self._remove_replaced_node(member)
@@ -199,6 +211,40 @@ class Reconciler:
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
         await propose(self._replica, c.Register(request, current_time()))
+
+    async def _remove_former_server(self, client: Member) -> bool:
+        """Remove the service `consul` and the vote that a client has had as a server. Return False if that server still replies.
+
+        Without a server that does not reply, the others have a majority at least as easily as before.
+        """
+        former = self._find_former_servers(client)
+        for server in former:
+            if self._has_contact(server.id):
+                self._log_contradiction(server, "it is a client")
+                return False
+        stored = self._store.catalog_reads.node_services(client.name).value
+        service = (stored.services or {}).get(CONSUL_SERVICE) if stored is not None else None
+        # A client may register a service of this name itself.
+        if service is not None and _RAFT_VERSION_KEY in (service.meta or ()):
+            request = r.DeregisterRequest(datacenter=self._datacenter, node=client.name, service_id=CONSUL_SERVICE)
+            await propose(self._replica, c.Deregister(request))
+        for server in former:
+            if not self._keeps_dead_servers() and not self._is_needed(server.id):
+                self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
+                await self._replica.remove_server(server.id)
+        return True
+
+    def _find_former_servers(self, client: Member) -> list[Server]:
+        """Return the servers of the Raft configuration whose ID or name a client has, unless gossip knows them elsewhere."""
+        node = self._find_node(client.name)
+        ids = {_id_of(client), self._server_ids.get(fold(client.name), "").lower(), node.id.lower() if node is not None else ""}
+        found = [server for server in self._replica.configuration.servers if server.id.lower() in ids]
+        if not found:
+            self._server_ids.pop(fold(client.name), None)
+            return []
+        servers = find_servers(self._members(), self._datacenter)
+        elsewhere = {each.id for each in servers if each.status == ALIVE or each.id.lower() != _id_of(client)}
+        return [server for server in found if server.id not in elsewhere]
 
     def _awaits_sync(self, member: Member) -> bool:
         """Return whether a member that has failed must stay critical, because its checks have results from before that."""
@@ -301,6 +347,7 @@ class Reconciler:
     async def _remove(self, member: Member, reason: str) -> None:
         """Remove a member from the catalog and from Raft. If this server itself leaves, the next leader removes it."""
         self._returned.pop(member.name, None)
+        self._server_ids.pop(fold(member.name), None)
         if _id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
@@ -442,7 +489,7 @@ def _consul_service(server: ServerMember, member: Member) -> NodeService:
         weights=DEFAULT_WEIGHTS,
         meta={
             "non_voter": "false" if server.voter else "true",
-            "raft_version": member.tags.get("raft_vsn", "3"),
+            _RAFT_VERSION_KEY: member.tags.get("raft_vsn", "3"),
             "serf_protocol_current": "2",
             "serf_protocol_max": "5",
             "serf_protocol_min": "1",
