@@ -182,5 +182,5 @@ def test_server_that_returns_as_client_is_no_server_anywhere(tmp_path: Path) -> 
         former.flags = former.flags[2:]
         former.start()
         until(lambda: count_servers() == {2}, "two servers")
-        assert read_wan_status(other, f"{former.name}.dc1") == LEFT
+        until(lambda: read_wan_status(other, f"{former.name}.dc1") == LEFT, "the removal from the WAN pool")
         assert former.ready().put("a", b"1")
