@@ -45,12 +45,13 @@ def forge(rng: random.Random, core: Raft, senders: Sequence[str]) -> PeerMessage
     message_term, previous = term(), index()
     previous_term = (core.term_at(previous) or 0) if rng.random() < 0.8 else term()
     entries = tuple(entry(previous + 1 + offset, message_term) for offset in range(rng.randrange(4)))
+    rebuild_id = rng.choice((0, 0, 1, 2))
     return rng.choice(
         (
             AppendEntries(sender, own, message_term, previous, previous_term, index(), entries),
-            AppendReply(sender, own, message_term, rng.random() < 0.5, index(), index(), term()),
-            Heartbeat(sender, own, message_term, index(), index()),
-            HeartbeatReply(sender, own, message_term, number(rng, 5)),
+            AppendReply(sender, own, message_term, rng.random() < 0.5, index(), index(), term(), rebuild_id),
+            Heartbeat(sender, own, message_term, index(), index(), rng.choice((None, term())), core._rebuild_id),
+            HeartbeatReply(sender, own, message_term, number(rng, 5), rebuild_id),
             RequestVote(sender, own, message_term, index(), term(), rng.random() < 0.5, rng.random() < 0.5),
             VoteReply(sender, own, message_term, rng.random() < 0.5, rng.random() < 0.5),
             TimeoutNow(sender, own, message_term),

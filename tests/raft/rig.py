@@ -214,7 +214,7 @@ class Member:
         self.options = options
         self.hard_state = HardState(max(terms, default=0) if term is None else term)
         self.entries = log_of(terms)
-        self.snapshot = initial_snapshot(configuration)
+        self.snapshot: SnapshotMeta | None = initial_snapshot(configuration)
         self.snapshot_state: tuple[bytes, ...] = ()
         self.writes: list[Write] = []
         self.disk_stalled = False
@@ -242,6 +242,10 @@ class Member:
     def crash(self) -> None:
         self.up = False
         self.writes.clear()
+
+    def lose_disk(self) -> None:
+        self.crash()
+        self.hard_state, self.entries, self.snapshot, self.snapshot_state = HardState(), [], None, ()
 
     def sync(self) -> list[Message]:
         """Make the oldest write durable, and return the messages that waited for it."""

@@ -427,16 +427,19 @@ def test_heartbeat_never_decreases_the_commit_index(commit: int, committed: int)
 
 @covers(62)
 def test_server_with_lost_entries_does_not_vote_until_it_has_them_again() -> None:
+    """The leaders have release 0.2.0, whose heartbeats have no `commit_term`. `test_rebuild.py` has the present ones."""
     core = raft(terms=[1, 1, 1])
     with pytest.raises(MalformedMessage, match="damaged, truncated or lost"):
         core.step(Heartbeat(S2, S1, 1, 4, 1), 0.0)
     assert core.deadline() == math.inf
     core._timer.last_contact = -math.inf
     assert not step(core, RequestVote(S3, S1, 2, 9, 1)).one(VoteReply).granted
-    step(core, append((3, 1), (command(4, 1),), term=2))
+    step(core, append((3, 1), (command(4, 1), command(5, 2), command(6, 2)), term=2, commit=6), Heartbeat(S2, S1, 2, 0, 1))
+    assert core.deadline() == math.inf
+    step(core, Heartbeat(S2, S1, 2, 6, 2))
     assert core.deadline() < math.inf
     core._timer.last_contact = -math.inf
-    assert step(core, RequestVote(S3, S1, 3, 9, 1)).one(VoteReply).granted
+    assert step(core, RequestVote(S3, S1, 3, 9, 2)).one(VoteReply).granted
 
 
 @pytest.mark.parametrize(

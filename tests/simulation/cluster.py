@@ -19,7 +19,8 @@ from pathlib import Path
 from discovery.model import commands as c
 from discovery.model.identifiers import ServerId
 from discovery.raft.core import Role
-from discovery.raft.messages import Configuration, Server
+from discovery.raft.messages import Configuration, EntryKind, Server, decode_configuration
+from discovery.raft.quorum import majority
 from tests.simulation.attacker import Attacker
 from tests.simulation.client import REFUSED, Client
 from tests.simulation.disk import Disk, FramedDisk
@@ -80,6 +81,23 @@ class SimulatedCluster:
         if self._directory is not None:
             return StoredDisk(self._directory / name, self.counters)
         return FramedDisk(name, self.counters, ignores_checksums=self.mutant.ignores_checksums)
+
+    # --- Limits of the faults ---
+
+    def list_possible_configurations(self) -> list[Configuration]:
+        """Return the configurations with which a server could still be elected."""
+        found: list[tuple[int, Configuration]] = []
+        for node in self.nodes.values():
+            found += node.raft._log.membership._history
+            stored = (entry for entry in node.disk.entries if entry.kind is EntryKind.CONFIGURATION)
+            found += [(entry.index, decode_configuration(entry.data)) for entry in stored]
+        applied, newest = self.invariants.get_newest_configuration()
+        return [each for index, each in (*found, (applied, newest)) if index >= applied and each.servers]
+
+    def has_complete_majority(self, configuration: Configuration, *, without: Node | None = None) -> bool:
+        """Return whether enough voters have their log. Otherwise only an operator can let the cluster continue."""
+        voters = [self.nodes[name] for name in configuration.voters()]
+        return sum(node is not without and node.is_complete for node in voters) >= majority(len(voters))
 
     # --- Time ---
 
@@ -184,6 +202,8 @@ class SimulatedCluster:
         for name in sorted(leader.configuration.ids()):
             if self.nodes[name].machine.applied != leader.last_index:
                 return f"{self.nodes[name].raft!r} applied {self.nodes[name].machine.applied}, but the leader is {leader!r}"
+            if self.nodes[name].raft.is_rebuilding or (name != leader.server_id and leader.progress[name].is_rebuilding):
+                return f"{name} is still being rebuilt"
         return None
 
     def _require_settled(self) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.raft.messages import Entry, HardState, SnapshotMeta
+from discovery.raft.messages import UNKNOWN_VOTE, Entry, HardState, SnapshotMeta
 from discovery.raft.restart import outline
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import StoredLog
@@ -54,6 +54,11 @@ class Disk(ABC):
     def has_work(self) -> bool:
         return bool(self._queue)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether a server that starts from this disk knows all its votes and acknowledgements."""
+        return self.hard_state.term > 0 and self.hard_state.vote != UNKNOWN_VOTE
+
     def has_entry(self, index: int, term: int) -> bool:
         """Return whether the entry is durable, in the log or in a snapshot."""
         if self.base_index < index <= self.last_index:
@@ -88,6 +93,13 @@ class Disk(ABC):
         change = self._queue[0][0] if self._queue else None
         self._queue.clear()
         self._crash_during(change if isinstance(change, Append) else None, rng)
+
+    def lose_log(self, *, with_snapshots: bool) -> None:
+        """Delete the log, the term and the vote of a server that has crashed."""
+        self.hard_state, self.base_index, self.entries = HardState(), 0, []
+        if with_snapshots:
+            self.snapshots = {}
+        self._delete_files()
 
     def _update_image(self, write: Append) -> None:
         """Apply a write to the image of the durable data."""
@@ -126,6 +138,9 @@ class Disk(ABC):
 
     @abstractmethod
     def _compact(self, up_to: int) -> None: ...
+
+    @abstractmethod
+    def _delete_files(self) -> None: ...
 
     @abstractmethod
     def _store(self, write: Append) -> None: ...
@@ -186,6 +201,9 @@ class FramedDisk(Disk):
             del self.entries[: up_to - self.base_index]
             self.base_index = up_to
             self._rewrite()
+
+    def _delete_files(self) -> None:
+        self._rewrite()
 
     def _store(self, write: Append) -> None:
         self._file += _encode_frame(Frame(None, write.hard_state, write.entries))

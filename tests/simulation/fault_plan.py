@@ -24,6 +24,7 @@ FAULT_KINDS = (
     "forge",
     "full-disk",
     "clock-jump",
+    "lost-log",
 )
 
 MAX_SLOWNESS = 1 / 3

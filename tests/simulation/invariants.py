@@ -52,6 +52,28 @@ class Invariants:
         self._leader_configuration: dict[int, int] = {}
         self._terms_with_commits = {0}
         self._configurations: dict[int, Configuration] = {}
+        self._lost_entries: dict[str, set[tuple[int, int]]] = {}
+        """Index and term of the entries that each server had when it lost a complete log."""
+        self._rebuilds: dict[str, int] = {}
+        """First index that was not committed when a server started without a complete log."""
+        self._forgotten_votes: dict[tuple[str, int], str] = {}
+        """Votes that servers gave before they lost their log."""
+        self._ended_campaigns: set[tuple[str, int]] = set()
+        """Candidates and terms with a vote that was forgotten and given again. They must never win."""
+
+    def get_newest_configuration(self) -> tuple[int, Configuration]:
+        """Return the newest configuration that a server has applied, and its index."""
+        return max(self._configurations.items(), key=lambda item: item[0], default=(0, Configuration()))
+
+    def on_log_lost(self, node: Node) -> None:
+        """Record what a server is about to lose."""
+        disk = node.disk
+        if disk.is_complete:
+            lost = self._lost_entries.setdefault(node.name, set())
+            lost |= {(index, term) for index, term in enumerate(self.committed_terms) if disk.has_entry(index, term)}
+            lost |= {(entry.index, entry.term) for entry in disk.entries}
+        for key in [key for key in self.votes if key[0] == node.name]:
+            self._forgotten_votes[key] = self.votes.pop(key)
 
     def on_start(self, node: Node) -> None:
         """Check that a restarted server still has its term, its vote and all committed entries. It may lose the commit index."""
@@ -59,6 +81,10 @@ class Invariants:
         self._last_state[node.name] = (node.raft.term, 0)
         self._configuration_index[node.name] = 0
         self._check_majority_has_commit(node)
+        if node.raft.is_rebuilding:
+            self._rebuilds[node.name] = len(self.committed_terms)
+        else:
+            self._rebuilds.pop(node.name, None)
 
     def on_event(self, node: Node) -> None:
         """Check the invariants after any event on `node`."""
@@ -79,13 +105,20 @@ class Invariants:
             self._check_commits(node, commit)
         if raft.role is Role.LEADER:
             self._check_member_change(node)
+        if node.name in self._rebuilds and not raft.is_rebuilding:
+            self._check_rebuilt(node, self._rebuilds.pop(node.name))
+
+    def _check_rebuilt(self, node: Node, index: int) -> None:
+        """Check that a server that is no founder votes only when it has an entry that was committed after its start."""
+        has_entry = index < len(self.committed_terms) and node.disk.has_entry(index, self.committed_terms[index])
+        require(has_entry or node.raft.term == 1, f"{node.raft!r} votes again, but does not have a committed entry {index}")
 
     def on_read(self, node: Node) -> None:
         """Check that no leader, also no deposed one, would confirm an index to `node` that some server has already passed."""
         cores = [other.raft for other in node.cluster.nodes.values() if other.up]
         applied = max(core.applied_index for core in cores)
         for core in cores:
-            index = core.confirm_follower_read(node.name, node.raft.term)
+            index = core.confirm_follower_read(node.name, node.raft.proven_term)
             if index is not None and index < applied:
                 raise Violation(f"{core!r} lets {node.name} read at {index}, but {applied} is applied")
 
@@ -111,6 +144,7 @@ class Invariants:
         own_term = raft.term_at(last)
         is_complete = own_term == self.committed_terms[last] or last < raft.first_index - 1
         require(is_complete, f"leader {node.name} of term {raft.term} lacks {last}@{self.committed_terms[last]}, has {raft!r}")
+        require((node.name, raft.term) not in self._ended_campaigns, f"{raft!r} has won with a vote that was given again")
         self._check_leases(node)
 
     def _check_leases(self, elected: Node) -> None:
@@ -155,7 +189,13 @@ class Invariants:
         """Check that a majority has the newest committed entry, and therefore all earlier ones."""
         index, voters = self._last_commit
         term = self.committed_terms[index]
-        copies = [name for name in sorted(voters) if node.cluster.nodes[name].disk.has_entry(index, term)]
+        disks = {name: node.cluster.nodes[name].disk for name in sorted(voters)}
+        # A server that has lost the entry does not vote until it has it again. What it stores meanwhile must not count.
+        copies = [
+            name
+            for name, disk in disks.items()
+            if (disk.has_entry(index, term) if disk.is_complete else (index, term) in self._lost_entries.get(name, ()))
+        ]
         has_majority = not index or len(copies) >= majority(len(voters))
         require(has_majority, f"{index}@{term} is committed but durable only at {copies} of {sorted(voters)}")
 
@@ -173,11 +213,11 @@ class Invariants:
         durable = node.disk.hard_state
         match message:
             case VoteReply(granted=True, pre_vote=False):
-                self._check_vote(node.name, message.term, message.target)
+                self._check_vote(node, message.term, message.target)
                 is_durable = durable.term > message.term or durable == HardState(message.term, message.target)
                 require(is_durable, f"{node.name} sends {message}, but only {durable} is on disk")
             case RequestVote(pre_vote=False):
-                self._check_vote(node.name, message.term, node.name)
+                self._check_vote(node, message.term, node.name)
                 is_durable = durable.term > message.term or durable == HardState(message.term, node.name)
                 require(is_durable, f"{node.name} sends {message}, but only {durable} is on disk")
                 self._check_durable(node, message.last_index, message.last_term)
@@ -191,9 +231,20 @@ class Invariants:
             case _:
                 pass
 
-    def _check_vote(self, voter: str, term: int, candidate: str) -> None:
+    def _check_vote(self, node: Node, term: int, candidate: str) -> None:
+        """Check that a server has one vote in a term, also if it has lost its log in between.
+
+        With more than three servers, a rebuild does not reach all others. One of them may have had this server's vote in a term
+        that no other has heard of. That campaign must have no effect.
+        """
+        voter = node.name
         known = self.votes.setdefault((voter, term), candidate)
         require(known == candidate, f"{voter} votes for {known} and {candidate} in term {term}")
+        forgotten = self._forgotten_votes.get((voter, term), candidate)
+        if forgotten != candidate:
+            is_void = forgotten == voter or len(node.cluster.nodes) > 3
+            require(is_void and self.leaders.get(term) != forgotten, f"{voter} had voted for {forgotten} in term {term}")
+            self._ended_campaigns.add((forgotten, term))
 
     def _check_durable(self, node: Node, index: int, term: int | None) -> None:
         is_durable = term is None or index == 0 or node.disk.has_entry(index, term)

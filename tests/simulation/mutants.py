@@ -24,6 +24,7 @@ from discovery.raft.leader import Leader
 from discovery.raft.log import RaftLog
 from discovery.raft.membership import Membership
 from discovery.raft.messages import (
+    UNKNOWN_VOTE,
     AppendReply,
     Configuration,
     Entry,
@@ -57,6 +58,7 @@ class Mutant:
     """Types of messages that are sent before the write they depend on has finished."""
     loses_vote: bool = False
     loses_term: bool = False
+    loses_rebuild: bool = False
     compacts_before_saving: bool = False
     uses_snapshot_before_saving: bool = False
     ignores_checksums: bool = False
@@ -70,7 +72,8 @@ class Mutant:
     def stored_hard_state(self, hard_state: HardState | None) -> HardState | None:
         if hard_state is None or self.loses_term:
             return None
-        return HardState(hard_state.term, "") if self.loses_vote else hard_state
+        is_unknown = hard_state.vote == UNKNOWN_VOTE
+        return HardState(hard_state.term, "") if self.loses_vote or (self.loses_rebuild and is_unknown) else hard_state
 
     @contextmanager
     def patched(self) -> Iterator[None]:
@@ -213,6 +216,25 @@ def end_leader_support(self: ElectionTimer, now: float, rank: int) -> None:
     self._support_timeout, self.deadline = 0, now
 
 
+def vote_during_rebuild(self: Raft, message: RequestVote) -> None:
+    rebuild_id, self._rebuild_id = self._rebuild_id, 0
+    if rebuild_id and self.leader_id is None:
+        self.vote = ""
+    _on_request_vote(self, message)
+    self._rebuild_id = rebuild_id
+
+
+def finish_rebuild_without_commit(self: Leader, peer: ServerId) -> bool:
+    return self.progress[peer].is_rebuilding and self.progress[peer].match >= self._rebuilds[peer].noop_index
+
+
+def keep_progress_of_lost_log(self: Leader, peer: ServerId, now: float) -> Progress:
+    return self.progress.get(peer) or _track(self, peer, now)
+
+
+_track = Leader._track
+
+
 # --- Log ---
 
 
@@ -274,6 +296,7 @@ FALSE_REPORTS = PAUSES | {"faults": ("false-report",), "fault_interval": 0.3, "l
 TRANSFERS = PAUSES | {"faults": ("transfer", "one-way"), "fault_interval": 0.8}
 DISTANT = {"servers": 5, "faults": ("crash",), "slow_network": 0.22, "varying_delays": False}
 ELECTIONS = {"servers": 3, "faults": ("crash", "isolate"), "fault_interval": 0.3, "lease_reads": False, "keys": 1}
+LOST_LOGS = {"servers": 3, "spares": 0, "faults": ("lost-log", "crash", "isolate", "pause"), "fault_interval": 0.8}
 
 MUTANTS = [
     Mutant("vote not persisted", loses_vote=True),
@@ -288,6 +311,13 @@ MUTANTS = [
     Mutant("replaced entry counted as persisted", {(RaftLog, "_truncate"): persist_replaced_entries}, REWRITES),
     Mutant("vote for a shorter log", {VOTE: vote_for_any_log}),
     Mutant("second vote in a term", {VOTE: vote_for_everyone}),
+    Mutant("vote of a server that has lost its log", {VOTE: vote_during_rebuild}, LOST_LOGS),
+    Mutant("rebuild forgotten in a restart", plan_overrides=LOST_LOGS, loses_rebuild=True),
+    Mutant("rebuild finished before a commit of the others", {(Leader, "_is_rebuilt"): finish_rebuild_without_commit}, LOST_LOGS),
+    Mutant(
+        "server without its log counts for a commit", {(Progress, "counted_match"): property(lambda self: self.match)}, LOST_LOGS
+    ),
+    Mutant("leader relies on a log that was lost", {(Leader, "_track"): keep_progress_of_lost_log}, LOST_LOGS),
     Mutant("read without a heartbeat round", {READS: start_reads_without_round}, {**PAUSES, "lease_reads": False}),
     Mutant("follower read of a later term", {(Raft, "confirm_follower_read"): confirm_read_of_any_term}, PAUSES),
     Mutant("read before a commit in the current term", {READS: start_reads_before_own_commit}, ELECTIONS),

@@ -39,6 +39,7 @@ class Nemesis:
             "forge": [cluster.attacker.forge],
             "full-disk": [self._fill_disk],
             "clock-jump": [self._advance_clock],
+            "lost-log": [self._lose_log, self._lose_log],
         }
         self._choices = [action for kind in cluster.plan.faults for action in kinds[kind]]
 
@@ -68,6 +69,18 @@ class Nemesis:
             self._report_dead(node.name)
             if self._cluster.rng.random() < 0.3:
                 self._cluster.schedule_after(self._cluster.rng.uniform(0.05, 0.4), partial(self._start, node))
+
+    def _lose_log(self) -> None:
+        """Let a server return with its ID but without its log, unless no majority with a log would remain."""
+        cluster = self._cluster
+        node = self._choose_node(up=cluster.rng.random() < 0.7)
+        if node and all(cluster.has_complete_majority(each, without=node) for each in cluster.list_possible_configurations()):
+            self._record("lost log", node.name)
+            if node.up:
+                node.crash()
+            cluster.invariants.on_log_lost(node)
+            node.disk.lose_log(with_snapshots=cluster.rng.random() < 0.7)
+            cluster.schedule_after(cluster.rng.choice((0.001, 0.1, 2.0)), partial(self._start, node))
 
     def _report_dead(self, name: ServerId) -> None:
         """Report a server as dead to some servers that it can reach. The report may arrive after the server has restarted."""

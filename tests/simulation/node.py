@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from discovery.model import commands as c
 from discovery.model.identifiers import Address, ServerId
-from discovery.raft.configuration import ChangeKind, ConfigurationChange
+from discovery.raft.configuration import ChangeKind, ConfigurationChange, change_configuration
 from discovery.raft.core import Raft, Ready, Role
 from discovery.raft.errors import ConfigurationRefused, MalformedMessage, NotLeader, ProposalRefused, TransferRefused
 from discovery.raft.messages import (
@@ -130,6 +130,11 @@ class Node:
         self.start_count += 1
         self.disk.crash(self.cluster.rng)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the server votes, now and after a crash."""
+        return self.disk.is_complete and not (self.up and self.raft.is_rebuilding)
+
     def now(self) -> float:
         """Return the server's own monotonic time."""
         return self.cluster.time * self.clock_rate + self._clock_offset
@@ -218,6 +223,9 @@ class Node:
 
     def change_members(self, change: ConfigurationChange) -> None:
         try:
+            # Like autopilot, do not make the cluster depend on servers that cannot vote yet.
+            if not self.cluster.has_complete_majority(change_configuration(self.raft.configuration, change)):
+                return
             self.raft.propose_configuration(change)
         except (NotLeader, ProposalRefused, ConfigurationRefused):
             return

@@ -56,6 +56,9 @@ class StoredDisk(Disk):
             del self.entries[: up_to - self.base_index]
             self.base_index = up_to
 
+    def _delete_files(self) -> None:
+        shutil.rmtree(self.path.parent)
+
     def _store(self, write: Append) -> None:
         self._log.append(write.entries, write.hard_state)
 

@@ -44,6 +44,7 @@ REQUIRED_EVENTS = (
     "incoming blocked",
     "isolate",
     "lease reads",
+    "lost log",
     "member changes",
     "outgoing blocked",
     "pause",

@@ -585,20 +585,28 @@ class RaftConfigurationResponse(Record, frozen=True, kw_only=True):
 
 
 class BootstrapRequest(Request, frozen=True, kw_only=True):
-    """Proposal of a new server to bootstrap the cluster with these servers. `servers` are their IDs, sorted."""
+    """Proposal of a new server to bootstrap the cluster with these servers. `servers` are their IDs, sorted.
+
+    With the `token` of its reply, the receiver writes the first configuration. `addresses` then has the address of each server.
+    """
 
     servers: list[str] = always(new_list)
+    addresses: list[str] = always(new_list)
+    token: str = ""
 
 
 class BootstrapReply(Record, frozen=True, kw_only=True):
     """Reply to a bootstrap proposal. `reason` explains a rejection.
 
-    `peers` is the number of servers in the cluster that the replying server already belongs to.
+    `peers` is the number of servers in the cluster that the replying server already belongs to. `founders` are their IDs, as long
+    as it knows of no election. A server without a cluster sends a `token`, which is new after each start.
     """
 
     agreed: bool = always(bool)
     peers: int = always(int)
     reason: str = always(str)
+    founders: list[str] = always(new_list)
+    token: str = ""
 
 
 class RaftRemovePeerRequest(Request, frozen=True, kw_only=True):

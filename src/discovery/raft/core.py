@@ -13,6 +13,21 @@ Differences from the paper (Ongaro & Ousterhout, extended version) and their sou
 * ReadIndex and lease reads (6.4), see `rounds`
 * membership changes by single servers, in effect when appended (4.1), see `configuration`
 * leadership transfer (3.10)
+
+Raft assumes that a server never loses what it has stored. Disks do get lost, and the server may return with its old ID. It then
+does not know which votes it has given and which entries it has acknowledged. It cannot even tell that it is not a new server. So
+every server that starts without a log is *rebuilt*, unless it founds the cluster, and so is one that a heartbeat shows to lack
+entries:
+
+1. It stores `UNKNOWN_VOTE`, and neither votes nor campaigns. Its replies have a random ID, which is new after each start.
+2. A leader that sees a new ID forgets what it knew of that log, and appends a no-op entry. It sends the log as to any follower,
+   but counts this server towards no majority.
+3. When the other voters have committed that entry and the server has stored it, the leader's heartbeats repeat the ID. The server
+   votes again from the next term on.
+
+The commit proves that the leader was not deposed before the loss, so its log has all entries that the server helped to commit. It
+also ends every election in which the server voted before the loss: a majority now has an entry that those candidates lack. The
+need for this is shown in Michael et al., "Recovering Shared Objects Without Stable Storage" (2017).
 """
 
 from __future__ import annotations
@@ -33,6 +48,7 @@ from .errors import AlreadyBootstrapped, ConfigurationRefused, InvariantViolated
 from .leader import Leader
 from .membership import Membership
 from .messages import (
+    UNKNOWN_VOTE,
     AppendEntries,
     AppendReply,
     Configuration,
@@ -113,8 +129,16 @@ class Raft:
         self._electable = True
         self._messages: list[Message] = []
         self._snapshots_to_send: list[InstallSnapshot] = []
+        self._rng = rng
+        self._rebuild_id = 0
+        """ID of the rebuild of this server, or 0. It remains until the end of the rebuild is durable."""
         self._missing_index = 0
-        """Index up to which a leader relies on this log. Above `last_index` if this server has lost entries."""
+        """Highest commit index that a leader has sent during the rebuild."""
+        self.rebuilding_voters: set[ServerId] = set()
+        """Servers that have refused their vote because they are being rebuilt, since the last contact with a leader."""
+        # A snapshot without a term is left when only the log was lost. One at index 0 is only a list of members.
+        if self.vote == UNKNOWN_VOTE or (not self.term and (snapshot is None or snapshot.index)):
+            self._begin_rebuild()
         self._last_token = 0
         self._reads_released: list[tuple[int, int]] = []
         self._reads_failed: list[int] = []
@@ -174,6 +198,16 @@ class Raft:
         return self._installing
 
     @property
+    def is_rebuilding(self) -> bool:
+        """Whether this server may have lost entries or votes, and waits for a leader to bring it up to date."""
+        return bool(self._rebuild_id)
+
+    @property
+    def proven_term(self) -> int:
+        """Term after which this server has certainly never voted, for `confirm_follower_read`. 0 if it cannot know."""
+        return 0 if self._rebuild_id else self.term
+
+    @property
     def leader_contact(self) -> float:
         """Time of a follower's last contact with a leader."""
         return self._timer.last_contact
@@ -224,13 +258,14 @@ class Raft:
     def bootstrap(self, configuration: Configuration) -> None:
         """Make `configuration` the first log entry of an uninitialized server.
 
-        All servers that receive the same configuration start with the same log. Raise `AlreadyBootstrapped` or
-        `ConfigurationRefused`.
+        All servers that receive the same configuration start with the same log. The caller must know that none of them has
+        passed the first term, because this server votes afterwards. Raise `AlreadyBootstrapped` or `ConfigurationRefused`.
         """
         if self.term or self.last_index:
             raise AlreadyBootstrapped(f"this server already has a Raft log (term {self.term}, last index {self.last_index})")
         check_configuration(configuration)
         ordered = Configuration(tuple(sorted(configuration.servers, key=lambda server: server.id)))
+        self._rebuild_id = 0
         self._enter_term(1)
         self._log.append((Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(ordered)),))
         self._wait_for_leader()
@@ -266,7 +301,7 @@ class Raft:
     def confirm_follower_read(self, follower: ServerId, term: int) -> int | None:
         """Return the index that `follower` must apply for a linearizable read, or None if this needs `read_index`.
 
-        `term` is the term that the follower had after the read arrived there. It proves the same as a reply to a heartbeat: the
+        `term` is the follower's `proven_term` after the read arrived there. It proves the same as a reply to a heartbeat: the
         follower had not voted for a later leader. So three servers need no heartbeat round.
         """
         return self._leader.confirm_follower_read(follower) if self._leader is not None and term == self.term else None
@@ -376,6 +411,8 @@ class Raft:
             self._maybe_step_down()
         elif self.role is Role.CANDIDATE and self._persistence.durable == HardState(self.term, self.server_id):
             self._count_vote(self.server_id, granted=True)
+        elif self._rebuild_id and self.vote != UNKNOWN_VOTE and self._persistence.durable == HardState(self.term, self.vote):
+            self._rebuild_id = self._missing_index = 0
 
     def tick(self, now: float) -> None:
         """Send due heartbeats or start a due election.
@@ -438,6 +475,9 @@ class Raft:
             return
         if isinstance(message, AppendEntries):
             _check_entries(message)
+        elif isinstance(message, VoteReply) and self.leader_id is None:
+            # A sender that has lost its log has lost its term too, so its reply usually counts as stale.
+            (self.rebuilding_voters.add if message.is_rebuilding else self.rebuilding_voters.discard)(message.sender)
         self._now = now
         if message.term > self.term and not self._maybe_adopt_term(message):
             return
@@ -490,9 +530,11 @@ class Raft:
         """
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot() | SnapshotProgress():
-                self._reply_when_term_durable(HeartbeatReply(self.server_id, message.sender, self.term, 0))
+                self._reply_to_heartbeat(message.sender, 0)
             case RequestVote(pre_vote=True):
-                self._reply_when_term_durable(VoteReply(self.server_id, message.sender, self.term, granted=False, pre_vote=True))
+                self._reply_when_term_durable(
+                    VoteReply(self.server_id, message.sender, self.term, False, pre_vote=True, is_rebuilding=self.is_rebuilding)
+                )
             case _:
                 pass
 
@@ -503,7 +545,7 @@ class Raft:
         """Start a new term, and drop messages of earlier terms that still wait for the disk."""
         if term <= self.term:
             raise InvariantViolated(f"term {term} after {self.term}")
-        self.term, self.vote = term, vote
+        self.term, self.vote = term, UNKNOWN_VOTE if self._rebuild_id else vote
         self._persistence.discard_messages()
 
     def _become_follower(self, term: int) -> None:
@@ -542,6 +584,7 @@ class Raft:
         if self.role is not Role.FOLLOWER:
             self._become_follower(self.term)
         self.leader_id = sender
+        self.rebuilding_voters.clear()
         self._timer.on_leader_contact(self._now)
 
     def _reply_when_term_durable(self, reply: Message) -> None:
@@ -577,19 +620,12 @@ class Raft:
         A configuration without this server counts only when it is committed. Until then, the cluster may need this server's log
         to elect a leader (dissertation, 4.2.2).
         """
-        if not self._electable or self._installing is not None or self._has_lost_entries():
+        if not self._electable or self._installing is not None or self._rebuild_id:
             return False
         membership = self._log.membership
         if self.server_id in membership.voters:
             return True
         return membership.index > self._log.committed and self.server_id in membership.previous_voters
-
-    def _has_lost_entries(self) -> bool:
-        """Return whether the log lacks entries that this server once acknowledged.
-
-        It must not decide an election then: the winner might lack committed entries. A new leader sends it the missing entries.
-        """
-        return self._log.last_index < self._missing_index
 
     def _start_pre_vote(self) -> None:
         """Ask the other voters whether this server could win an election, without increasing any term (dissertation, 9.6)."""
@@ -631,9 +667,9 @@ class Raft:
         can_vote = can_vote or (message.pre_vote and message.term > self.term)
         is_member = not self.configuration.servers or self.configuration.get(message.sender) is not None
         granted = can_vote and (candidate_log > own_log or (candidate_log == own_log and is_member))
-        granted = granted and not self._has_lost_entries()
+        granted = granted and not self._rebuild_id
         term = message.term if granted else self.term
-        reply = VoteReply(self.server_id, message.sender, term, granted, message.pre_vote)
+        reply = VoteReply(self.server_id, message.sender, term, granted, message.pre_vote, self.is_rebuilding)
         if message.pre_vote:
             self._reply_when_term_durable(reply)
             return
@@ -672,6 +708,7 @@ class Raft:
         self.role = Role.LEADER
         self.leader_id = self.server_id
         self._votes = {}
+        self.rebuilding_voters.clear()
         self._leader = Leader(
             server_id=self.server_id,
             term=self.term,
@@ -691,6 +728,8 @@ class Raft:
             return
         log, entries = self._log, message.entries
         prev_index, prev_term = message.prev_index, message.prev_term
+        if self._rebuild_id:
+            self._missing_index = max(self._missing_index, message.commit)
         if prev_index < log.committed:
             # The leader has all committed entries, so the logs are equal up to the commit index.
             self._check_committed_entries(message)
@@ -719,20 +758,51 @@ class Raft:
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         if self._installing is None:
-            if message.commit > self._log.last_index:
-                self._missing_index = max(self._missing_index, message.commit)
-                raise MalformedMessage(f"commit {message.commit} beyond {self._log!r}: this log was damaged, truncated or lost")
+            if message.commit > self._log.committed:
+                self._commit_or_rebuild(message)
+            if self.vote == UNKNOWN_VOTE and self._is_rebuilt(message):
+                self.vote = message.sender
+        self._reply_to_heartbeat(message.sender, message.sequence)
+
+    def _commit_or_rebuild(self, message: Heartbeat) -> None:
+        """Advance the commit index. The leader names only entries that this server has acknowledged, so any other was lost."""
+        own_term = self._log.term_at(message.commit)
+        if own_term is not None and message.commit_term in (None, own_term):
             self._log.commit_to(message.commit)
-        self._reply_when_term_durable(HeartbeatReply(self.server_id, message.sender, self.term, message.sequence))
+        elif own_term is None or message.commit_term:
+            if self.vote != UNKNOWN_VOTE:
+                self._begin_rebuild()
+            if message.commit_term is None:
+                self._missing_index = max(self._missing_index, message.commit)
+                raise MalformedMessage(
+                    f"commit {message.commit} beyond {self._log!r}: this log was damaged, truncated or lost, and a leader of "
+                    "release 0.2.0 does not send it again: upgrade or restart the leader"
+                )
+
+    def _reply_to_heartbeat(self, leader: ServerId, sequence: int) -> None:
+        self._reply_when_term_durable(HeartbeatReply(self.server_id, leader, self.term, sequence, self._rebuild_id))
 
     def _refuse_append(self, leader: ServerId, prev_index: int, prev_term: int) -> None:
         hint_index, hint_term = self._log.find_conflict_hint(prev_index, prev_term)
         self._persistence.send_when_durable(
-            AppendReply(self.server_id, leader, self.term, False, prev_index, hint_index, hint_term)
+            AppendReply(self.server_id, leader, self.term, False, prev_index, hint_index, hint_term, self._rebuild_id)
         )
 
     def _acknowledge(self, leader: ServerId, index: int) -> None:
-        self._persistence.send_when_durable(AppendReply(self.server_id, leader, self.term, True, index))
+        self._persistence.send_when_durable(AppendReply(self.server_id, leader, self.term, True, index, 0, 0, self._rebuild_id))
+
+    # --- Followers: rebuild ---
+
+    def _begin_rebuild(self) -> None:
+        self._rebuild_id = self._rng.randrange(1, 1 << 62)
+        if self.term:
+            self.vote = UNKNOWN_VOTE
+
+    def _is_rebuilt(self, message: Heartbeat) -> bool:
+        if message.commit_term is not None:
+            return message.finished_rebuild_id == self._rebuild_id
+        # A leader of release 0.2.0 knows no rebuilds. The servers that it adds must still get their vote.
+        return self._log.term_at(message.commit) == self.term and self._log.persisted >= self._missing_index
 
     # --- Followers: snapshots ---
 

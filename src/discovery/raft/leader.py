@@ -2,7 +2,7 @@
 
 A `Leader` exists for one term and is discarded afterwards. It replicates entries (5.3), counts replicas to commit them
 (5.4.2), confirms its leadership with heartbeat rounds (dissertation, 6.2 and 6.4), changes the membership (4.1) and
-transfers leadership (3.10).
+transfers leadership (3.10). It also rebuilds followers that have lost their log (see `core`).
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from discovery.model.identifiers import ServerId
 
@@ -38,6 +39,13 @@ Send = Callable[[Message], None]
 
 SNAPSHOT_GRACE_TIMEOUTS = 60
 """Election timeouts for which the log waits for a silent follower that has been sent a snapshot. Loading it may stall it."""
+
+
+class _Rebuild(NamedTuple):
+    """Position of the leader when it learned of a follower's rebuild: the no-op entry for it, and the last heartbeat round."""
+
+    noop_index: int
+    last_round: int
 
 
 class Leader:
@@ -79,6 +87,8 @@ class Leader:
         """(index, size) of the uncommitted proposals."""
         self._snapshot_receivers: set[ServerId] = set()
         """Followers that have been sent a snapshot, and have not caught up since."""
+        self._rebuilds: dict[ServerId, _Rebuild] = {}
+        """Latest rebuild of each follower that had one in this term."""
         self._rounds = HeartbeatRounds()
         self._heartbeat_due = now
         self._commit_notice_due = math.inf
@@ -140,6 +150,8 @@ class Leader:
         changed = change_configuration(membership.configuration, change)
         if changed == membership.configuration:
             return membership.index
+        if any(map(self._is_rebuilding, changed.voters() - membership.voters)):
+            raise ProposalRefused(f"{change.server_id} cannot vote before it has received the log")
         index = self._log.last_index + 1
         self._log.append((Entry(index, self._term, EntryKind.CONFIGURATION, encode_configuration(changed)),))
         self._track_members(now)
@@ -172,6 +184,8 @@ class Leader:
         target = target or self._choose_successor()
         if target is None or target == self._server_id or target not in self._log.membership.voters:
             raise TransferRefused(f"{target} is not another voter" if target else "there is no other voter")
+        if self._is_rebuilding(target):
+            raise TransferRefused(f"{target} has lost its log, and is still receiving it")
         if target == self.transfer_target:
             return
         self.transfer_target = target
@@ -214,7 +228,9 @@ class Leader:
         """
 
         def contact_time(voter: ServerId) -> float:
-            return now if voter == self._server_id else self.progress[voter].last_contact
+            if voter == self._server_id:
+                return now
+            return -math.inf if self.progress[voter].is_rebuilding else self.progress[voter].last_contact
 
         last_contact = reached_by_majority(self._log.membership.voters, contact_time, -math.inf)
         if late and last_contact > self._assumed_contact:
@@ -250,7 +266,8 @@ class Leader:
         number = self._rounds.begin(now)
         for peer, progress in self.progress.items():
             commit = min(progress.match, self.announced_commit)
-            self._send(Heartbeat(self._server_id, peer, self._term, commit, number))
+            finished = progress.rebuild_id if self._is_rebuilt(peer) else 0
+            self._send(Heartbeat(self._server_id, peer, self._term, commit, number, self._log.term_at(commit) or 0, finished))
         return number
 
     def _confirm_rounds(self) -> None:
@@ -268,8 +285,17 @@ class Leader:
             raise MalformedMessage(
                 f"{message.sender} replied to round {message.sequence}, but the last one is {self._rounds.last}"
             )
+        if message.rebuild_id not in (0, progress.rebuild_id):
+            progress = self._begin_rebuild(message.sender, message.rebuild_id, now)
+        elif progress.is_rebuilding and not message.rebuild_id:
+            if message.sequence <= self._rebuilds[message.sender].last_round:
+                # The follower may have sent this before it lost its log.
+                return
+            progress.is_rebuilding = False
+            self._maybe_commit(now)
         progress.last_contact = now
-        progress.acked_round = max(progress.acked_round, message.sequence)
+        if not progress.is_rebuilding:
+            progress.acked_round = max(progress.acked_round, message.sequence)
         if progress.finish_round(message.sequence, now):
             progress.resume(self._log.last_index)
             self._maybe_send_timeout_now(message.sender)
@@ -331,6 +357,12 @@ class Leader:
             raise MalformedMessage(
                 f"{message.sender} replied for index {message.index}, but the log ends at {self._log.last_index}"
             )
+        if message.rebuild_id not in (0, progress.rebuild_id):
+            self._begin_rebuild(message.sender, message.rebuild_id, now)
+            return
+        if progress.is_rebuilding and not message.rebuild_id:
+            # The follower may have sent this before it lost its log.
+            return
         progress.last_contact = now
         if message.success:
             self._on_append_success(message.sender, progress, message.index, now)
@@ -348,7 +380,10 @@ class Leader:
 
         Any success that reaches this log ends the SNAPSHOT state: the follower may have received a different snapshot.
         """
+        awaited_noop = progress.is_rebuilding and not self._is_rebuilt(peer)
         advanced = progress.succeeded(index, now)
+        if awaited_noop and self._is_rebuilt(peer):
+            self._begin_round(now)
         has_snapshot = progress.state is ProgressState.SNAPSHOT and progress.match >= self._log.base_index
         if has_snapshot or (progress.state is ProgressState.PROBE and index == progress.match):
             progress.become_replicate()
@@ -380,13 +415,31 @@ class Leader:
                 is_replicating = progress.state is ProgressState.REPLICATE
                 yield progress.pending_snapshot or (progress.match if is_replicating else progress.next - 1)
 
+    # --- Rebuilds ---
+
+    def _begin_rebuild(self, peer: ServerId, rebuild_id: int, now: float) -> Progress:
+        """Forget the log of a follower, and append the entry whose commit by the others lets it vote again."""
+        progress = self._track(peer, now)
+        progress.rebuild_id, progress.is_rebuilding = rebuild_id, True
+        rebuild = self._rebuilds[peer] = _Rebuild(self._log.last_index + 1, self._rounds.last)
+        self._log.append((Entry(rebuild.noop_index, self._term, EntryKind.NOOP, b""),))
+        return progress
+
+    def _is_rebuilding(self, peer: ServerId) -> bool:
+        return peer in self.progress and self.progress[peer].is_rebuilding
+
+    def _is_rebuilt(self, peer: ServerId) -> bool:
+        """Return whether a follower may end its rebuild, and has not reported that yet."""
+        progress = self.progress[peer]
+        return progress.is_rebuilding and min(progress.match, self._log.committed) >= self._rebuilds[peer].noop_index
+
     # --- Commits ---
 
     def _maybe_commit(self, now: float) -> None:
         """Commit the entries that a majority has stored. The last one must be of this term (paper, 5.4.2)."""
 
         def match_index(voter: ServerId) -> int:
-            return self._log.persisted if voter == self._server_id else self.progress[voter].match
+            return self._log.persisted if voter == self._server_id else self.progress[voter].counted_match
 
         index = reached_by_majority(self._log.membership.voters, match_index, 0)
         if index >= self._noop_index and index > self._log.committed:
@@ -398,6 +451,8 @@ class Leader:
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         self._announce_commit(now)
+        if self._rebuilds and any(before < each.noop_index <= index for each in self._rebuilds.values()):
+            self._begin_round(now)
         if before < log.membership.index <= index:
             self._on_configuration_committed(now)
 
@@ -419,9 +474,13 @@ class Leader:
         """
         for server in self._log.membership.configuration.servers:
             if server.id != self._server_id and server.id not in self.progress:
-                options = self._options
-                window = Window(options.max_inflight_messages, options.min_inflight_bytes, options.max_inflight_bytes)
-                self.progress[server.id] = Progress(next_index=self._log.last_index + 1, now=now, window=window)
+                self._track(server.id, now)
+
+    def _track(self, peer: ServerId, now: float) -> Progress:
+        options = self._options
+        window = Window(options.max_inflight_messages, options.min_inflight_bytes, options.max_inflight_bytes)
+        progress = self.progress[peer] = Progress(next_index=self._log.last_index + 1, now=now, window=window)
+        return progress
 
     def _on_configuration_committed(self, now: float) -> None:
         """Send the commit to removed members and stop replicating to them. Step down if this server is no longer a voter."""
@@ -429,6 +488,7 @@ class Leader:
         self.replicate(now)
         members = self._log.membership.configuration.ids()
         self.progress = {peer: progress for peer, progress in self.progress.items() if peer in members}
+        self._rebuilds = {peer: rebuild for peer, rebuild in self._rebuilds.items() if peer in members}
         if self._server_id not in self._log.membership.voters:
             self._step_down_after_removal()
 
@@ -451,11 +511,11 @@ class Leader:
         None if there is no other.
         """
         others = sorted(self._log.membership.voters - {self._server_id})
-        return max(others, key=lambda peer: (self.progress[peer].match, self.progress[peer].last_contact), default=None)
+        return max(others, key=lambda peer: (self.progress[peer].counted_match, self.progress[peer].last_contact), default=None)
 
     def _maybe_send_timeout_now(self, peer: ServerId) -> bool:
         """Let `peer` campaign if it is the target of a transfer and has all entries. Return whether it was asked to."""
-        if peer != self.transfer_target or self.progress[peer].match != self._log.last_index:
+        if peer != self.transfer_target or self.progress[peer].counted_match != self._log.last_index:
             return False
         self._timeout_now_sent = True
         self._send(TimeoutNow(self._server_id, peer, self._term))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 
@@ -34,8 +34,12 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     data: bytes
 
 
+UNKNOWN_VOTE: Final = "?"
+"""Vote of a server that is being rebuilt (see `core`), in every term. It is not the ID of any server."""
+
+
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Highest known term and the vote in that term ("" = none). Both must survive a restart."""
+    """Highest known term and the vote in that term ("" = none, or `UNKNOWN_VOTE`). Both must survive a restart."""
 
     term: int = 0
     vote: str = ""
@@ -107,26 +111,37 @@ class AppendReply(Envelope, frozen=True, array_like=True, tag=2):
 
     Refusal: `index` repeats the refused prev_index. The hint is the sender's last entry at or before it with a term not
     above prev_term. A hint_term of 0 means that the sender has no such entry.
+
+    `rebuild_id` is 0 unless the sender is being rebuilt.
     """
 
     success: bool
     index: Number
     hint_index: Number = 0
     hint_term: Number = 0
+    rebuild_id: Number = 0
 
 
 class Heartbeat(Envelope, frozen=True, array_like=True, tag=3):
     """Heartbeat of the leader.
 
     `sequence` is the number of the round; a reply with it confirms leadership when the round was sent.
+
+    `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has it. Release 0.2.0 sends None.
+    `finished_rebuild_id` tells the receiver that its rebuild with this ID is finished.
     """
 
     commit: Number
     sequence: Number
+    commit_term: Number | None = None
+    finished_rebuild_id: Number = 0
 
 
 class HeartbeatReply(Envelope, frozen=True, array_like=True, tag=4):
+    """Reply to a heartbeat. `rebuild_id` is 0 unless the sender is being rebuilt."""
+
     sequence: Number
+    rebuild_id: Number = 0
 
 
 class RequestVote(Envelope, frozen=True, array_like=True, tag=5):
@@ -143,6 +158,7 @@ class VoteReply(Envelope, frozen=True, array_like=True, tag=6):
 
     granted: bool
     pre_vote: bool = False
+    is_rebuilding: bool = False
 
 
 class InstallSnapshot(Envelope, frozen=True, array_like=True, tag=7):

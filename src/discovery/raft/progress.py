@@ -88,11 +88,20 @@ class Progress:
         self.append_due = True
         """Whether to send one append even if it is empty, to check the follower's log or whether earlier appends arrived."""
         self.pending_snapshot = 0
+        self.rebuild_id = 0
+        """ID of the follower's latest rebuild (see `core`), or 0."""
+        self.is_rebuilding = False
+        """Whether that rebuild is in progress. The follower then counts towards no majority."""
         self._probe_paused = False
         self._awaited: _AwaitedRound | None = None
 
     def __repr__(self) -> str:
         return f"Progress({self.state}, match {self.match}, next {self.next}, {len(self.window)} in flight)"
+
+    @property
+    def counted_match(self) -> int:
+        """Index up to which the follower counts towards a commit."""
+        return 0 if self.is_rebuilding else self.match
 
     def is_paused(self) -> bool:
         """Return whether no append may be sent now."""

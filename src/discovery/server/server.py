@@ -237,6 +237,7 @@ class Server:
             expect=self._options.bootstrap_expect,
             members=self._gossip.members,
             rejected_peers=self._gossip.rejected_peers,
+            address_of=self.raft_node.addresses.find,
             pool=self._pool,
             log=self._log,
         )
@@ -670,17 +671,17 @@ class Server:
         await as_discovery_errors(self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=_PROBE_TIMEOUT))
 
     def _start_bootstrap(self) -> None:
-        if self.replica.is_uninitialized and self._options.bootstrap_expect:
+        if (self.replica.is_uninitialized and self._options.bootstrap_expect) or self.replica.awaits_first_election:
             self._tasks.spawn(self._bootstrap.maybe_create_cluster())
 
     async def _repeat_bootstrap(self) -> None:
         """Repeat the attempt until there is a cluster: a server that did not reply may reply the next time."""
-        while self.replica.is_uninitialized:
+        while self.replica.is_uninitialized or self.replica.awaits_first_election:
             self.maybe_bootstrap()
             await asyncio.sleep(_BOOTSTRAP_INTERVAL)
 
     async def _handle_bootstrap_proposal(self, request: BootstrapRequest) -> BootstrapReply:
-        return self._bootstrap.handle_proposal(request.servers)
+        return self._bootstrap.handle_request(request)
 
     def _no_leader_reason(self) -> str:
         replica = self.replica

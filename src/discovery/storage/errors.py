@@ -16,7 +16,10 @@ class CorruptLog(StorageError):
 
     def __init__(self, path: Path, index: int | None, reason: str) -> None:
         where = "" if index is None else f" at index {index}"
-        advice = "if other servers are running, delete the data directory and let this server rejoin the cluster"
+        advice = (
+            f"if the other servers have a leader, move {path.parent} away and start this server, which then receives the log "
+            "again. Keep the files until it has caught up"
+        )
         super().__init__(f"{path} is damaged{where}: {reason}; {advice}")
         self.path = path
         self.index = index

@@ -8,7 +8,15 @@ entries that only some of them have.
 from __future__ import annotations
 
 from discovery.raft.configuration import check_configuration
-from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, decode_configuration, encode_configuration
+from discovery.raft.messages import (
+    UNKNOWN_VOTE,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    decode_configuration,
+    encode_configuration,
+)
 
 from .log import LogStore
 from .recovery import RecoveredState
@@ -32,6 +40,11 @@ def last_entry(recovered: RecoveredState) -> tuple[int, int]:
     return (recovered.snapshot.term, recovered.snapshot.index) if recovered.snapshot is not None else (0, 0)
 
 
+def can_vote(recovered: RecoveredState) -> bool:
+    """Return whether the server would vote after a start, and not wait for a leader to rebuild it (`raft.core`)."""
+    return recovered.hard_state.term > 0 and recovered.hard_state.vote != UNKNOWN_VOTE
+
+
 def is_forced(entry: Entry, previous_term: int) -> bool:
     """Return whether `force_configuration` has written an entry. A leader never begins its term with a configuration."""
     return entry.kind is EntryKind.CONFIGURATION and entry.term == previous_term + TERM_GAP
@@ -40,16 +53,19 @@ def is_forced(entry: Entry, previous_term: int) -> bool:
 def force_configuration(log: LogStore, recovered: RecoveredState, configuration: Configuration) -> None:
     """Append `configuration` to the log, unless it is already the last entry. Raise `ConfigurationRefused` or `StorageFailed`.
 
-    The cluster id stays the same.
+    The cluster id stays the same. A server that was being rebuilt votes again: the operator has accepted the loss.
     """
     check_configuration(configuration)
     configuration = Configuration(configuration.servers, latest_configuration(recovered).cluster_id)
     data = encode_configuration(configuration)
-    if recovered.entries and recovered.entries[-1].kind is EntryKind.CONFIGURATION and recovered.entries[-1].data == data:
+    last = recovered.entries[-1] if recovered.entries else None
+    if last and last.kind is EntryKind.CONFIGURATION and last.data == data and can_vote(recovered):
         return
     last_term, last_index = last_entry(recovered)
     term = last_term + TERM_GAP
     hard_state = recovered.hard_state
     if hard_state.term < term:
         hard_state = HardState(term, "")
+    elif not can_vote(recovered):
+        hard_state = HardState(hard_state.term + 1, "")
     log.append([Entry(last_index + 1, term, EntryKind.CONFIGURATION, data)], hard_state)

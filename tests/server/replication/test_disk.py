@@ -257,14 +257,6 @@ async def test_data_directory_in_use_is_refused(tmp_path: Path) -> None:
         await only.put("a")
 
 
-def wipe(node: Node) -> None:
-    for path in sorted(node.directory.rglob("*"), reverse=True):
-        if path.is_file():
-            path.unlink()
-        else:
-            path.rmdir()
-
-
 async def test_server_with_damaged_log_can_be_rebuilt(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         victim = (await cluster.followers())[0]
@@ -281,30 +273,6 @@ async def test_server_with_damaged_log_can_be_rebuilt(tmp_path: Path) -> None:
         await rebuilt.start()
         await cluster.wait_for_replication()
         assert await rebuilt.get("k49", allow_stale=True) == b"x" * 500
-
-
-async def test_server_with_lost_log_must_be_removed_before_it_returns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The server has lost its acknowledged entries and its votes. It must not vote, and gets no entries as the same member."""
-    async with start_cluster(tmp_path, 3) as cluster:
-        victim = (await cluster.followers())[0]
-        await victim.put("a", b"1")
-        await cluster.wait_for_replication()
-        await victim.stop(FAILED)
-        wipe(victim)
-        await victim.start()
-        await wait_until(lambda: victim.server.replica._raft._has_lost_entries(), "the server to notice")
-        refusals = [record.__dict__["fields"] for record in caplog.records if record.message == "refusing Raft connection"]
-        assert "this log was damaged, truncated or lost" in refusals[-1]["reason"]
-        assert victim.server.replica.last_index == 0
-        await victim.stop(FAILED)
-        leader = await cluster.leader()
-        await leader.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, r.RaftRemovePeerRequest(id=victim.id))
-        wipe(victim)
-        await victim.start()
-        await wait_until(lambda: victim.id in leader.server.replica.configuration.ids(), "the server to be added")
-        await cluster.wait_for_replication()
-        assert victim.id not in leader.voters()
-        assert await victim.get("a", allow_stale=True) == b"1"
 
 
 async def test_server_starts_after_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

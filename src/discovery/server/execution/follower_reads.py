@@ -89,7 +89,7 @@ class FollowerReads:
             if not replica.leader_address or replica.is_leader or replica.is_frozen or replica.apply_failure or replica.stopped:
                 return False
             try:
-                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.term), time.monotonic()
+                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term), time.monotonic()
                 index = await replica.wait_for_leader_reply(self._request_index(replica.leader_address, request))
                 if replica.applied_index < index:
                     async with asyncio.timeout(_TIMEOUT_SECONDS + time.monotonic() - started):

@@ -239,7 +239,7 @@ class Autopilot:
         trailing_logs = self._replica.count_trailing_entries(server.id)
         delay = last_contact - self._options.heartbeat_interval
         in_sync = leader or (delay <= settings.last_contact_threshold.seconds and trailing_logs <= settings.max_trailing_logs)
-        healthy = gossip_status == ALIVE and in_sync
+        healthy = gossip_status == ALIVE and in_sync and server.id not in self._replica.find_rebuilding_servers()
         health = self._record_health(server.id, healthy)
         meta = self._node_meta(server.id)
         now = asyncio.get_running_loop().time()
@@ -251,7 +251,7 @@ class Autopilot:
             leader=leader,
             may_vote=self._may_vote(server, member, settings) and (server.voter or self.hooks.may_promote(server.id)),
             healthy=healthy,
-            stable=healthy and now - health.since >= stabilization,
+            stable=healthy and last_index > 0 and now - health.since >= stabilization,
             dead=not leader and is_dead(gossip_status, last_contact, DEAD_SERVER_TIMEOUT),
             zone=meta.get(settings.redundancy_zone_tag, "") if settings.redundancy_zone_tag else "",
         )

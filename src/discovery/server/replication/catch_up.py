@@ -53,7 +53,10 @@ class CatchUpMonitor:
     def _describe(self, server: ServerId, target: int) -> str:
         """Return the progress of a server, or an empty text if it has reached the index `target`."""
         replica = self._replica
+        received = replica.find_rebuilding_servers().get(server)
         if server == replica.server_id:
+            if received is not None and replica.known_leader:
+                return f"received {received} log entries, no vote until it has all"
             return (
                 f"applied {replica.applied_index} of {replica.commit_index} log entries" if replica.applied_index < target else ""
             )
@@ -62,7 +65,8 @@ class CatchUpMonitor:
         index, silence = replica.follower_state(server)
         if index >= target:
             return ""
-        return f"received {index} of {replica.last_index} log entries" if silence < _SILENCE_SECONDS else "not responding"
+        last = received or index
+        return f"received {last} of {replica.last_index} log entries" if silence < _SILENCE_SECONDS else "not responding"
 
 
 class StallMonitor:

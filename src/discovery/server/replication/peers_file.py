@@ -31,7 +31,8 @@ If a majority of the servers is lost for good, the file peers.json in this direc
 cluster of their own. The command "discovery operator recover" does the same, and checks more before it changes anything.
 
 1. Stop all remaining servers.
-2. On each of them, create the file peers.json in this directory. It lists all remaining servers and is the same everywhere:
+2. On each of them, create the file peers.json in this directory. It lists all remaining servers and is the same everywhere.
+   Leave out servers that have lost their log: they cannot vote, and join by themselves later.
 
 [
   {
@@ -78,7 +79,8 @@ def recover_from_peers_file(
     previous = latest_configuration(recovered)
     if not previous.servers:
         raise InvalidPeersFile(
-            f"{path}: this server was never part of a cluster, so there is nothing to recover: delete the file"
+            f"{path}: this server was never part of a cluster or has lost its log, so there is nothing to recover: delete the "
+            "file, and leave this server out of the peers.json of the others"
         )
     configuration = read_peers_file(path, previous)
     if configuration.get(server_id) is None:

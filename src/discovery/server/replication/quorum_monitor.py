@@ -53,8 +53,21 @@ class QuorumMonitor:
         reason = f"{sum(replies)} of {len(voters)} voters reachable"
         if missing:
             reason += f"; missing: {', '.join(missing)}"
-        if sum(replies) > len(missing):
+        # Before the first election there is nothing to lose, and `bootstrap` gives the other founders their vote.
+        rebuilding = {} if self._replica.awaits_first_election else self._replica.find_rebuilding_servers()
+        empty = sorted(
+            self._name_of(each) for each, replied in zip(voters, replies, strict=True) if replied and each in rebuilding
+        )
+        if empty:
+            reason += f"; no vote because the log was lost: {', '.join(empty)}"
+        if 2 * (sum(replies) - len(empty)) > len(voters):
             reason += "; waiting for an election"
+        elif 2 * (len(voters) - len(empty)) <= len(voters):
+            if reason != self.reason:
+                self._log.error(
+                    'too few servers have their log, stop all and run "discovery operator recover"; it may lose writes',
+                    extra=fields(reason=reason),
+                )
         elif reason != self.reason:
             self._log.warning("no quorum, start the missing servers or repair the network", extra=fields(reason=reason))
         self.reason = reason

@@ -17,7 +17,7 @@ from discovery.raft.messages import Configuration, Server
 from discovery.raft.restart import find_term
 from discovery.storage.errors import StorageError
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, fsync_dir
-from discovery.storage.force_configuration import force_configuration, last_entry, latest_configuration
+from discovery.storage.force_configuration import can_vote, force_configuration, last_entry, latest_configuration
 from discovery.storage.log import OWNER, LogStore
 from discovery.storage.recovery import recover
 from discovery.storage.snapshots import SnapshotStore
@@ -46,6 +46,8 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     terms: tuple[int, ...]
     """Terms of the log entries, from `first_index` on."""
     configuration: Configuration
+    can_vote: bool = True
+    """False if the server has lost its log, and has received only a part of it since."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -111,6 +113,7 @@ def _read_log(directory: Path, log: LogStore) -> Survivor:
         first_index=first_index,
         terms=tuple(find_term(recovered.entries, index) for index in range(first_index, last_index + 1)),
         configuration=configuration,
+        can_vote=can_vote(recovered),
     )
 
 
@@ -136,11 +139,13 @@ def plan_recovery(
         if previous.get(server_id) is None:
             raise RecoveryRefused(f"server {server_id} is not in the configuration of {best.id}, which has the newest log")
     lost = tuple(server for server in previous.servers if server.id not in ids)
-    _refuse_quorum(previous, ids, [server for server in lost if server.voter and is_reachable(server)])
+    incomplete = {survivor.id for survivor in survivors if not survivor.can_vote}
+    _refuse_quorum(previous, ids - incomplete, [server for server in lost if server.voter and is_reachable(server)])
     new_addresses = addresses or {}
+    # Only the best server knows the new configuration at first. It must be a voter, so that it can become the leader.
+    voters = (previous.voters() - incomplete) | {best.id}
     remaining = tuple(
-        # Only this server knows the new configuration at first. It must be a voter, so that it can become the leader.
-        Server(server.id, new_addresses.get(server.id, server.address), voter=server.voter or server.id == best.id)
+        Server(server.id, new_addresses.get(server.id, server.address), voter=server.id in voters)
         for server in previous.servers
         if server.id in ids
     )
@@ -180,7 +185,7 @@ def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable:
         alive = ", ".join(f"{server.id} ({server.address})" for server in reachable)
         raise RecoveryRefused(
             f"{present} of {len(voters)} voters survive here, and these are running: {alive}. Together they are a quorum: "
-            "start the stopped servers, no data is lost"
+            "start the stopped servers, no data is lost. A server that has lost its log does not count: stop it, and repeat this"
         )
 
 

@@ -191,6 +191,8 @@ class Replica:
         self._stopped = False
         self._started_at = time.monotonic()
         self._last_recovered_index = raft.last_index
+        self._rebuilt_index = 0
+        """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
@@ -220,6 +222,10 @@ class Replica:
         return self._raft.term
 
     @property
+    def proven_term(self) -> int:
+        return self._raft.proven_term
+
+    @property
     def last_index(self) -> RaftIndex:
         return RaftIndex(self._raft.last_index)
 
@@ -237,11 +243,22 @@ class Replica:
         return self._raft.applied_index <= self._last_recovered_index
 
     def follower_state(self, server_id: ServerId) -> tuple[RaftIndex, float]:
-        """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader."""
+        """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader.
+
+        The index is 0 while the server is being rebuilt, because it counts towards no majority then.
+        """
         progress = self._raft.progress.get(server_id)
         if progress is None:
             return (self.last_index, 0.0) if server_id == self.server_id else (RaftIndex(0), math.inf)
-        return RaftIndex(progress.match), max(0.0, time.monotonic() - progress.last_contact)
+        return RaftIndex(progress.counted_match), max(0.0, time.monotonic() - progress.last_contact)
+
+    def find_rebuilding_servers(self) -> Mapping[ServerId, int]:
+        """Return the servers that are known to wait for their log (`raft.core`), and the last index that each has received."""
+        raft = self._raft
+        if raft.is_rebuilding:
+            return {self.server_id: raft.last_index}
+        followers = {peer: progress.match for peer, progress in raft.progress.items() if progress.is_rebuilding}
+        return followers or dict.fromkeys(raft.rebuilding_voters, 0)
 
     def count_trailing_entries(self, server_id: ServerId) -> int:
         """Return how many entries a follower lacks, without those of the last round trip. Only for the leader."""
@@ -283,20 +300,21 @@ class Replica:
     @property
     def is_unreplayed(self) -> bool:
         """Whether a restarted server has had no leader yet, or has not applied the log of its last run."""
-        raft, recovered = self._raft, self._last_recovered_index
         if self._had_leader:
-            return raft.applied_index < recovered and raft.applied_index < raft.last_index
-        return recovered > 0 and not self.known_leader
+            return self._lacks_earlier_state()
+        return self._last_recovered_index > 0 and not self.known_leader
+
+    def _lacks_earlier_state(self) -> bool:
+        raft = self._raft
+        applied = raft.applied_index
+        is_replaying = applied < self._last_recovered_index and applied < raft.last_index
+        return is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
 
     @property
     def is_recovering(self) -> bool:
-        """Whether the state is older than it once was: this server applies the log of its last run, or loads a snapshot."""
-        raft = self._raft
-        return raft.installing is not None or (
-            raft.applied_index < self._last_recovered_index
-            and raft.applied_index < raft.last_index
-            and self.known_leader
-            and not (self.apply_failure or self.space.is_full)
+        """Whether the state may be older than it once was: this server replays its log, is rebuilt, or loads a snapshot."""
+        return self._raft.installing is not None or (
+            self._lacks_earlier_state() and self.known_leader and not (self.apply_failure or self.space.is_full)
         )
 
     @property
@@ -319,8 +337,13 @@ class Replica:
 
     @property
     def is_uninitialized(self) -> bool:
-        """Whether this server was never part of a cluster: it has no log, no snapshot and no term."""
+        """Whether this server has no log, no snapshot and no term. It is new, or it has lost them."""
         return self._raft.term == 0 and self._raft.last_index == 0
+
+    @property
+    def awaits_first_election(self) -> bool:
+        """Whether this server has written the first configuration, and knows of no election since."""
+        return self._raft.term == 1 and not self._raft.is_rebuilding
 
     def has_valid_lease(self) -> bool:
         """Return whether the store may be read without a barrier. If so, `leader_ready` is true too.
@@ -751,6 +774,8 @@ class Replica:
         self._writer.submit(lambda: self._log_store.append(entries, hard_state), self._guarded(persisted))
 
     def _persisted(self, write_id: int, messages: Sequence[Message]) -> None:
+        if self._raft.is_rebuilding:
+            self._rebuilt_index = self._raft.commit_index
         self._raft.persisted(write_id)
         self._send_all(messages)
 
