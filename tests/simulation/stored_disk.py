@@ -58,6 +58,7 @@ class StoredDisk(Disk):
 
     def _delete_files(self) -> None:
         shutil.rmtree(self.path.parent)
+        self.path.parent.mkdir()
 
     def _store(self, write: Append) -> None:
         self._log.append(write.entries, write.hard_state)
