@@ -79,3 +79,21 @@ def test_other_datacenter_follows_the_primary_one(datacenters: list[Agent], numb
 
     call(primary, "PUT", f"acl/policy/{policy['ID']}", {"Name": rules["Name"]})
     until(lambda: not succeeds(secondary, "PUT", "kv/a", secret), "the changed policy to take effect in the other datacenter")
+
+
+@pytest.mark.parametrize("path", ["health/service/web?dc=dc2&", "catalog/service/web?dc=dc2&", "query/far/execute?"])
+def test_cached_reply_of_another_datacenter_stays_with_its_token(datacenters: list[Agent], path: str) -> None:
+    primary, secondary = datacenters[:2]
+    call(secondary, "PUT", "catalog/register", {"Node": "hidden", "Address": "192.0.2.1", "Service": {"Service": "web"}})
+    call(primary, "POST", "query", {"Name": "far", "Service": {"Service": "web", "Failover": {"Datacenters": ["dc2"]}}})
+    scoped = {"ServiceIdentities": [{"ServiceName": "web", "Datacenters": ["dc2"]}]}
+    everywhere = {"ServiceIdentities": [{"ServiceName": "web"}]}
+
+    def is_visible(secret: str, option: str) -> bool:
+        return "hidden" in str(call(primary, "GET", path + option, token=secret)[1])
+
+    pairs: list[tuple[object, object]] = [(scoped, {}), (everywhere, {**everywhere, "Local": True})]
+    for pair in pairs:
+        permitted, other = (call(primary, "PUT", "acl/token", fields)[1]["SecretID"] for fields in pair)
+        until(partial(is_visible, permitted, "stale"), "dc2 to accept the token")
+        assert [is_visible(secret, "cached") for secret in (other, permitted, other)] == [False, True, False]

@@ -77,6 +77,21 @@ def test_next_lookup_returns_change() -> None:
     run(scenario)
 
 
+def test_other_rows_at_the_same_index_end_the_cached_reply() -> None:
+    """Another datacenter returns them when the token has lost permissions only there."""
+
+    async def scenario(catalog: FakeCatalog, cache: RefreshCache) -> None:
+        await lookup(cache)
+        cached = await cache.call_watched(methods.HEALTH_SERVICE_NODES, WEB)
+        catalog.instances = []
+        await asyncio.sleep(MAX_SILENCE_SECONDS)
+        assert cached.watch is not None
+        assert cached.watch.fired
+        assert await lookup(cache) == 0
+
+    run(scenario)
+
+
 def test_unused_reply_is_dropped() -> None:
     async def scenario(catalog: FakeCatalog, cache: RefreshCache) -> None:
         await lookup(cache)

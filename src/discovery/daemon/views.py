@@ -24,10 +24,12 @@ from msgspec.structs import replace
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, is_refusal
 from discovery.acl.instances import may_hide_instances
 from discovery.acl.resolver import Identities
+from discovery.acl.sharing import is_decided_locally
 from discovery.config.options import Options
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import DiscoveryError, ViewInvalid, is_unknown_method
 from discovery.model.identifiers import fold
+from discovery.model.methods import HEALTH_SERVICE_NODES
 from discovery.model.query import Topic, draw_wait
 from discovery.model.records import CheckServiceNode
 from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
@@ -221,7 +223,7 @@ class Views:
         return await self._forward(request, forward)
 
     def _is_remote(self, request: ServiceSpecificRequest) -> bool:
-        return request.datacenter not in ("", self._options.datacenter)
+        return not is_decided_locally(HEALTH_SERVICE_NODES, request, self._options.datacenter)
 
     def _is_suitable(self, request: ServiceSpecificRequest) -> bool:
         if request.require_consistent or request.with_times or request.service_address:

@@ -19,7 +19,7 @@ import msgspec
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
-from discovery.model.requests import DCSpecificRequest, QueryOptions
+from discovery.model.requests import DCSpecificRequest, QueryMeta, QueryOptions
 from discovery.tasks import cancel_task, start_task
 
 from .interfaces import Catalog, CatalogReply, QueryT
@@ -44,6 +44,10 @@ _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 def lookup_key(method: Method[Any, Any], request: QueryOptions) -> bytes:
     """Return a key that is equal for equal lookups."""
     return method.encode() + _encoder.encode(request)
+
+
+def _list_rows(reply: QueryMeta) -> list[object]:
+    return [getattr(reply, name) for name in reply.__struct_fields__ if name not in QueryMeta.__struct_fields__]
 
 
 class Validity:
@@ -154,7 +158,8 @@ class RefreshCache:
         if result.watch is not None and request.datacenter == self._datacenter:
             return False
         reply = result.reply
-        if reply.index == cached.reply.index:
+        # Another datacenter returns other rows at the same index if the permissions of the token have changed there.
+        if reply.index == cached.reply.index and _list_rows(reply) == _list_rows(cached.reply):
             if self._clock() - started < WAIT_SECONDS / 2:
                 raise DiscoveryError("the server returned a blocking query too early")
             cached.reply = reply

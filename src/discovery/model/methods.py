@@ -21,6 +21,7 @@ class Method(str, Generic[Request, Reply]):
     `reply_type` is a Struct, or a built-in type for methods that return one value. `write`: the method goes through the log.
     `bulk`: one request may contain thousands of objects. `batched`: a write with a short reply or the read of a key, which agents
     forward together with others. `servers_only`: only the servers of one datacenter call it on each other.
+    `crosses_datacenters`: a read for which the server may pass the token to a datacenter that the request does not name.
     """
 
     request_type: type[Request]
@@ -29,6 +30,7 @@ class Method(str, Generic[Request, Reply]):
     bulk: bool
     batched: bool
     servers_only: bool
+    crosses_datacenters: bool
 
     def __new__(
         cls,
@@ -40,6 +42,7 @@ class Method(str, Generic[Request, Reply]):
         bulk: bool = False,
         batched: bool = False,
         servers_only: bool = False,
+        crosses_datacenters: bool = False,
     ) -> "Method[Request, Reply]":
         method = super().__new__(cls, name)
         method.request_type = request_type
@@ -48,6 +51,7 @@ class Method(str, Generic[Request, Reply]):
         method.bulk = bulk
         method.batched = batched
         method.servers_only = servers_only
+        method.crosses_datacenters = crosses_datacenters
         return method
 
 
@@ -104,7 +108,9 @@ COORDINATE_LIST_DATACENTERS: Final = Method("Coordinate.ListDatacenters", r.Empt
 PREPARED_QUERY_APPLY: Final = Method("PreparedQuery.Apply", r.PreparedQueryRequest, str, write=True)
 PREPARED_QUERY_GET: Final = Method("PreparedQuery.Get", r.PreparedQuerySpecificRequest, r.IndexedPreparedQueries)
 PREPARED_QUERY_LIST: Final = Method("PreparedQuery.List", r.DCSpecificRequest, r.IndexedPreparedQueries)
-PREPARED_QUERY_EXECUTE: Final = Method("PreparedQuery.Execute", r.PreparedQueryExecuteRequest, r.PreparedQueryExecuteResponse)
+PREPARED_QUERY_EXECUTE: Final = Method(
+    "PreparedQuery.Execute", r.PreparedQueryExecuteRequest, r.PreparedQueryExecuteResponse, crosses_datacenters=True
+)
 PREPARED_QUERY_EXECUTE_REMOTE: Final = Method(
     "PreparedQuery.ExecuteRemote", r.PreparedQueryExecuteRemoteRequest, r.PreparedQueryExecuteResponse
 )
@@ -122,7 +128,7 @@ OPERATOR_AUTOPILOT_SET_CONFIGURATION: Final = Method(
 OPERATOR_AUTOPILOT_STATE: Final = Method("Operator.AutopilotState", r.DCSpecificRequest, r.AutopilotState)
 OPERATOR_TRANSFER_LEADER: Final = Method("Operator.TransferLeader", r.TransferLeaderRequest, r.TransferLeaderResponse, write=True)
 OPERATOR_SERVER_HEALTH: Final = Method("Operator.ServerHealth", r.DCSpecificRequest, r.OperatorHealthReply)
-ACL_TOKEN_READ: Final = Method("ACL.TokenRead", a.TokenReadRequest, a.TokenResponse)
+ACL_TOKEN_READ: Final = Method("ACL.TokenRead", a.TokenReadRequest, a.TokenResponse, crosses_datacenters=True)
 ACL_TOKEN_SET: Final = Method("ACL.TokenSet", a.TokenSetRequest, a.AclToken, write=True)
 ACL_TOKEN_CLONE: Final = Method("ACL.TokenClone", a.TokenSetRequest, a.AclToken, write=True)
 ACL_TOKEN_DELETE: Final = Method("ACL.TokenDelete", a.TokenDeleteRequest, str, write=True)

@@ -15,6 +15,7 @@ from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
+from discovery.acl.sharing import is_decided_locally
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
@@ -86,7 +87,7 @@ class ApiServices:
         self.options = options
         self.identities = identities
         self.access = access or AccessOptions()
-        self.cache = ReadCache(delegate, identities)
+        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter)
         self.watched_lists = WatchedLists()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
@@ -322,11 +323,12 @@ class RequestContext:
     async def read(self, method: Method[QueryT, ReplyT], request: QueryT) -> tuple[ReplyT, CachePolicy | None]:
         """Call a read method. Return its reply, and the cache policy of the response or None if it must not be cached.
 
-        Responses sorted by distance are not cached: no watch covers the network coordinates. Raises `DiscoveryError`.
+        Responses sorted by distance are not cached: no watch covers the network coordinates. Nor are those that another
+        datacenter has filtered, because the key of the response cache lacks the token. Raises `DiscoveryError`.
         """
         watched = await self._call(method, request)
         reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch
-        if watch is None or "near" in self.params:
+        if watch is None or "near" in self.params or not is_decided_locally(method, request, self.api.agent.datacenter):
             return reply, None
         self.shared = watched.shared
         return reply, CachePolicy(watch, request.require_consistent, request.allow_stale, request.max_stale_duration)

@@ -4,7 +4,8 @@
   These queries are stale reads, and requests of all consistency modes share the cached reply.
 - Simple: a reply is cached until it is older than the `Cache-Control` header of a request allows.
 
-Tokens with the same permissions share a reply. It is dropped when the token that refreshes it loses or changes its permissions.
+Tokens with the same permissions share a reply, as far as `acl.sharing` allows. It is dropped when the token that refreshes it
+loses or changes its permissions.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ import msgspec
 
 from discovery.acl.identity import is_refusal
 from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.sharing import is_decided_locally
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
@@ -33,6 +35,8 @@ MAX_AGE_SECONDS: Final = 3 * 86400.0
 UNUSED_SECONDS: Final = 3600.0
 """Time without requests after which a reply is no longer refreshed."""
 REFRESH_WAIT_NS: Final = 600 * 10**9
+REMOTE_WAIT_NS: Final = 30 * 10**9
+"""Duration of a refresh from another datacenter, which does not report every change of permissions."""
 RETRY_SECONDS: Final = 5.0
 _MIN_REFRESH_SECONDS: Final = 1.0
 """Minimum time between two queries that return the same index. Without it, a server that does not block would be flooded."""
@@ -75,14 +79,20 @@ class _Entry:
 
 
 class ReadCache:
-    """Cache of query replies. `clock` returns seconds."""
+    """Cache of query replies. `clock` returns seconds. `datacenter` is that of this agent."""
 
     def __init__(
-        self, delegate: Delegate, identities: Identities = UNRESTRICTED, clock: Callable[[], float] = time.monotonic
+        self,
+        delegate: Delegate,
+        identities: Identities = UNRESTRICTED,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        datacenter: str = "",
     ) -> None:
         self.delegate = delegate
         self._identities = identities
         self._clock = clock
+        self._datacenter = datacenter
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
 
     async def get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply:
@@ -128,7 +138,9 @@ class ReadCache:
         try:
             reply = await self.delegate.call(method, query)
         except DiscoveryError as error:
-            if entry is not None and not is_refusal(error) and age <= request.stale_if_error / 1e9:
+            if is_refusal(error):
+                self._entries.pop(key, None)
+            elif entry is not None and age <= request.stale_if_error / 1e9:
                 return CachedReply(entry.reply, int(age))
             raise
         self._store(key, _Entry(reply, request.token, self._clock()))
@@ -140,11 +152,12 @@ class ReadCache:
             self._remove(next(iter(self._entries)))
 
     async def _find_key(self, method: Method[Any, Any], request: QueryOptions) -> bytes:
-        """Return the key of the reply, with the permissions of the token instead of the token. Raises `TokenUnknown`."""
+        """Return the key of the reply, with the token only if its permissions are not enough. Raises `TokenUnknown`."""
         if not self._identities.enabled:
             return _cache_key(method, request)
         permissions = (await self._identities.resolve(request.token)).authorizer.key
-        return _cache_key(method, msgspec.structs.replace(request, token="")) + _permissions_suffix(request.token, permissions)
+        shared = msgspec.structs.replace(request, token="") if is_decided_locally(method, request, self._datacenter) else request
+        return _cache_key(method, shared) + _permissions_suffix(request.token, permissions)
 
     def _find(self, key: bytes) -> _Entry | None:
         """Return an entry, unless the token that it was read with has other permissions now."""
@@ -176,8 +189,10 @@ class ReadCache:
 
     async def _refresh(self, key: bytes, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
         """Repeat the query while its reply is in use. Then remove the entry."""
+        is_local = is_decided_locally(method, request, self._datacenter)
+        is_shared, wait_ns = is_local and self._identities.enabled, REFRESH_WAIT_NS if is_local else REMOTE_WAIT_NS
         while self._clock() - entry.used_at < UNUSED_SECONDS:
-            query = msgspec.structs.replace(request, min_query_index=entry.reply.index or 1, max_query_time=REFRESH_WAIT_NS)
+            query = msgspec.structs.replace(request, min_query_index=entry.reply.index or 1, max_query_time=wait_ns)
             started = self._clock()
             try:
                 reply = await self.delegate.call(method, query)
@@ -194,7 +209,7 @@ class ReadCache:
             if not self._is_current(key, entry):
                 break
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
-            entry.update(reply if has_changed or not self._identities.enabled else entry.reply)
+            entry.update(entry.reply if is_shared and not has_changed else reply)
             if not has_changed:
                 await asyncio.sleep(started + _MIN_REFRESH_SECONDS - self._clock())
         if self._entries.get(key) is entry:
