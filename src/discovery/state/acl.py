@@ -201,13 +201,17 @@ class AccessControl:
 
     def create_first_token(self, command: AclBootstrap) -> Steps[tuple[AclRow, ...]]:
         """Create a management token if there was no bootstrap yet, or if the request names its index. Raises `InvalidRequest`."""
-        index = self.bootstrap_index
-        if command.reset_index != index and command.reset_index:
-            raise InvalidRequest(f"Invalid bootstrap reset index (specified {command.reset_index}, reset index: {index})")
-        if command.reset_index != index:
-            raise InvalidRequest(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
+        self.check_bootstrap(command.reset_index)
         self.bootstrap.put(BOOTSTRAP, IndexRow(BOOTSTRAP, self._changes.index))
         return (yield from self.set(AclSet(tokens=[command.token])))
+
+    def check_bootstrap(self, reset_index: int) -> None:
+        """Raise `InvalidRequest` unless `reset_index` is `bootstrap_index`."""
+        index = self.bootstrap_index
+        if reset_index != index and reset_index:
+            raise InvalidRequest(f"Invalid bootstrap reset index (specified {reset_index}, reset index: {index})")
+        if reset_index != index:
+            raise InvalidRequest(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
 
     @property
     def bootstrap_index(self) -> int:

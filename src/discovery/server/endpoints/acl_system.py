@@ -42,8 +42,11 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     if not service.is_primary:
         raise AclDisabled
     await service.server.access_duty.wait_until_ready()
+    await service.server.access_duty.close_bootstrap_if_set_up()
     file = service.server.options.bootstrap_reset_file
     reset_index = _read_reset_index(service, file) if file is not None and service.acl.bootstrap_index else 0
+    # A refused request must not enter the log, where it could follow the restore of a state without a bootstrap index.
+    service.acl.check_bootstrap(reset_index)
     token = a.AclToken(secret_id=request.bootstrap_secret, description=_DESCRIPTION, policies=[a.AclLink(GLOBAL_MANAGEMENT.id)])
     row = create_token(service.acl, token, time.time_ns())
     (stored,) = await service.server.propose(AclBootstrap(row, reset_index))

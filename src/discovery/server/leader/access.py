@@ -19,7 +19,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.server_members import LEFT, Member, find_servers
 from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
-from discovery.state.acl import ANONYMOUS_SECRET, with_hash
+from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
 from discovery.state.store import StateStore
 from discovery.telemetry import fields
 
@@ -50,6 +50,7 @@ class AccessDuty:
         self._store = store
         self._options = options
         self._datacenter = datacenter
+        self._is_primary = options.primary_datacenter in ("", datacenter)
         self._members = members
         self._log = log
         self._ready = asyncio.Event()
@@ -58,7 +59,8 @@ class AccessDuty:
         """Run until cancelled."""
         self._ready.clear()
         await self._wait_for_servers()
-        if self._options.primary_datacenter in ("", self._datacenter):
+        await self.close_bootstrap_if_set_up()
+        if self._is_primary:
             await self._create_objects()
         self._ready.set()
         await self.report_unreadable_policies()
@@ -99,6 +101,20 @@ class AccessDuty:
                 )
             await asyncio.sleep(_RETRY_SECONDS)
 
+    async def close_bootstrap_if_set_up(self) -> None:
+        """Give ACLs that were set up without a bootstrap in this cluster a bootstrap index, so that only a reset allows one.
+
+        A secondary datacenter gets it at once, because its copies may not show later that it was one. Raises `DiscoveryError`.
+        """
+        await self._replica.finish_entry()
+        acl = self._store.acl
+        if acl.bootstrap_index or (self._is_primary and _is_new(acl)):
+            return
+        # Servers of all releases know this command. It needs a token, so it gets one that has expired and grants nothing.
+        unusable = TokenRow(str(uuid.uuid4()), str(uuid.uuid4()), local=True, expires=1)
+        await self._replica.propose(c.AclBootstrap(unusable))
+        await propose(self._replica, c.AclDelete(tokens=[unusable.accessor]))
+
     async def _create_objects(self) -> None:
         """Create what is missing: policies, the token of requests without one, and the configured management token."""
         await self._replica.finish_entry()
@@ -108,11 +124,11 @@ class AccessDuty:
             for policy in BUILTIN_POLICIES
             if (stored := acl.policies.rows.get(policy.id)) is None or stored.rules != policy.rules
         ]
-        if policies:
-            await propose(self._replica, c.AclSet(policies=policies))
-        if ANONYMOUS_ACCESSOR not in self._store.acl.tokens.rows:
-            anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
-            await propose(self._replica, c.AclSet(tokens=[anonymous]))
+        anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
+        tokens = [] if ANONYMOUS_ACCESSOR in acl.tokens.rows else [anonymous]
+        if policies or tokens:
+            # One command, because `_is_new` takes policies without this token for copies.
+            await propose(self._replica, c.AclSet(policies=policies, tokens=tokens))
         for key, secret in self._options.initial_tokens.items():
             if secret and self._store.acl.find_token(secret) is None:
                 await self._create_initial_token(key, secret)
@@ -164,8 +180,22 @@ class AccessDuty:
         """Remove the tokens that have expired. Global ones are removed by the primary datacenter."""
         await self._replica.finish_entry()
         now, acl = time.time_ns(), self._store.acl
-        is_primary = self._options.primary_datacenter in ("", self._datacenter)
         expired = [accessor for accessor, expires in acl.expiring.items() if expires <= now]
-        own = [accessor for accessor in expired if is_primary or acl.tokens.rows[accessor].local]
+        own = [accessor for accessor in expired if self._is_primary or acl.tokens.rows[accessor].local]
         for start in range(0, len(own), _BATCH):
             await propose(self._replica, c.AclDelete(tokens=own[start : start + _BATCH]))
+
+
+def _is_new(acl: AccessControl) -> bool:
+    """Return whether the state has only what the leader of a primary datacenter creates before the bootstrap."""
+    if ANONYMOUS_ACCESSOR not in acl.tokens.rows:
+        return not (acl.tokens.rows or acl.policies.rows or acl.roles.rows or acl.auth_methods.rows)
+    initial = {policy.id for each in INITIAL_POLICIES.values() if (policy := acl.find_policy(each.name)) is not None}
+    return (
+        not (acl.roles.rows or acl.auth_methods.rows)
+        and acl.policies.rows.keys() <= initial | {policy.id for policy in BUILTIN_POLICIES}
+        and all(
+            initial.issuperset(token.policies) if token.policies else token.accessor == ANONYMOUS_ACCESSOR
+            for token in acl.tokens.rows.values()
+        )
+    )
