@@ -12,16 +12,26 @@ from cryptography.x509.oid import NameOID
 _NOW = datetime.datetime.now(datetime.UTC)
 
 
-class Authority:
-    """Certificate authority that writes its certificates and their keys to a directory."""
+def _to_pem(key: ec.EllipticCurvePrivateKey) -> str:
+    return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
 
-    def __init__(self, directory: Path, name: str = "ca") -> None:
+
+class Authority:
+    """Certificate authority that writes its certificates and their keys to a directory.
+
+    With a `parent` it is an intermediate one, and the files that it issues end with its chain.
+    """
+
+    def __init__(self, directory: Path, name: str = "ca", parent: "Authority | None" = None) -> None:
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         constraints = x509.BasicConstraints(ca=True, path_length=None)
-        certificate = self._builder(self._name, self._key).add_extension(constraints, critical=True)
-        self.file = self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256()))
+        signer = parent or self
+        certificate = signer._builder(self._name, self._key).add_extension(constraints, critical=True)
+        self._chain: bytes = parent._chain if parent else b""
+        self.file = self._write(f"{name}.pem", certificate.sign(signer._key, hashes.SHA256()))
+        self._chain = Path(self.file).read_bytes() if parent else b""
 
     def issue(self, name: str, *dns_names: str, days: float = 1, address: str = "") -> tuple[str, str]:
         """Create a certificate for 127.0.0.1, `address` and the names, which expires in `days` days. Negative: it has expired.
@@ -35,10 +45,12 @@ class Authority:
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = self._builder(subject, key, days).add_extension(alternatives, critical=False)
         key_file = self._directory / f"{name}.key"
-        key_file.write_bytes(
-            key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        )
+        key_file.write_text(_to_pem(key))
         return self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256())), str(key_file)
+
+    def export_key(self) -> str:
+        """Return the private key in PEM."""
+        return _to_pem(self._key)
 
     def _builder(self, subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float = 1) -> x509.CertificateBuilder:
         return (
@@ -53,5 +65,5 @@ class Authority:
 
     def _write(self, name: str, certificate: x509.Certificate) -> str:
         path = self._directory / name
-        path.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+        path.write_bytes(certificate.public_bytes(serialization.Encoding.PEM) + self._chain)
         return str(path)

@@ -60,7 +60,6 @@ class Certificates:
         self.rpc = Tls(contexts.rpc)
         self._contexts = contexts
         self._issued: _Issued | None = None
-        self._trusted = ""
         self._callbacks: list[Callable[[], None]] = []
 
     def on_change(self, callback: Callable[[], None]) -> None:
@@ -85,15 +84,12 @@ class Certificates:
         self._notify()
 
     def trust(self, authorities: str) -> None:
-        """Accept clients of these authorities too. Those of earlier calls remain trusted until the next reload."""
-        self._trusted = self.rpc.trusted = authorities
-        self._complete(self._contexts)
+        """Accept client agents of these authorities at the server port. See `Tls.trust`."""
+        self.rpc.trust(authorities)
 
     def _complete(self, contexts: Contexts) -> None:
         """Add what is not in files to `contexts`."""
         rpc, issued = contexts.rpc, self._issued
-        if self._trusted and rpc.incoming is not None:
-            rpc.incoming.load_verify_locations(cadata=self._trusted)
         if issued is None:
             return
         if rpc.outgoing is not None and not rpc.options.cert_file:
@@ -111,7 +107,7 @@ class Certificates:
     @property
     def without_files(self) -> str:
         """Certificates of `auto_encrypt` in PEM: the issued one on a client agent, and the trusted roots on a server."""
-        return self._issued.certificate if self._issued is not None else self._trusted
+        return self._issued.certificate if self._issued is not None else self.rpc.trusted
 
     def https(self) -> ssl.SSLContext | None:
         """Return the context for the next HTTPS connection, or None without a certificate."""

@@ -299,9 +299,13 @@ class Listener:
             raise HandshakeRefused(
                 "certificate of a service, expected that of an agent", "verify_incoming or verify_incoming_rpc"
             )
-        if type_byte == RAFT and tls_session is not None and self._tls and not self._tls.is_authorized_server(tls_session):
-            reason = f"Raft connection with a certificate that does not contain the name {self._tls.server_name()}"
-            raise HandshakeRefused(reason, self._tls.server_name_setting)
+        if (
+            type_byte == RAFT
+            and tls_session is not None
+            and self._tls
+            and (refusal := self._tls.find_server_refusal(tls_session))
+        ):
+            raise HandshakeRefused(f"Raft connection with a {refusal.reason}", refusal.setting)
         create = self._protocols.get(type_byte)
         if create is None:
             raise HandshakeRefused(f"unsupported connection type {type_byte:#04x} ({UNSUPPORTED.get(type_byte, 'unknown')})")

@@ -8,6 +8,9 @@
 `server.<datacenter>.<domain>`, because a client's certificate must not be enough to write into the log. If the option is false,
 servers may have old certificates without this name, unless `verify_server_hostname` requires it.
 
+Only the authority of `ca_file` or `ca_path` can name a server. Those that `Tls.trust` adds can be replaced over the API, so their
+certificates are only those of client agents, whatever names they contain. Outgoing connections never trust them.
+
 Source: Consul documentation, agent encryption with TLS.
 """
 
@@ -18,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from .tls_handshake import AlertingContext, TlsFailure, load_issued_certificate
+from .tls_handshake import AlertingContext, TlsFailure, is_from_added_authority, load_issued_certificate
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -76,7 +79,7 @@ class TlsContexts(msgspec.Struct, frozen=True):
     """TLS contexts of one interface, created from `options`. Without a certificate, `incoming` is None."""
 
     options: TlsOptions
-    incoming: ssl.SSLContext | None
+    incoming: AlertingContext | None
     outgoing: ssl.SSLContext | None
     incoming_uncertified: ssl.SSLContext | None = None
     """Context for clients that request their first certificate. It does not require one."""
@@ -112,6 +115,8 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         incoming.set_alpn_protocols(options.alpn_protocols)
     if options.verify_incoming:
         incoming.verify_mode = ssl.CERT_REQUIRED
+    if options.issues_certificates and options.cert_file:
+        _load_own_intermediates(incoming, options.cert_file)
     if options.verify_outgoing or options.verify_server_hostname:
         outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
@@ -164,9 +169,16 @@ class Tls:
         """Use `contexts` for all later connections."""
         self._options = contexts.options
         self.version += 1
-        self.incoming: ssl.SSLContext | None = contexts.incoming
+        self.incoming: AlertingContext | None = contexts.incoming
         self.outgoing: ssl.SSLContext | None = contexts.outgoing
         self.incoming_uncertified: ssl.SSLContext | None = contexts.incoming_uncertified
+        self.trust(self.trusted)
+
+    def trust(self, authorities: str) -> None:
+        """Accept client agents of these authorities in PEM too. Those of earlier calls remain until the next `replace`."""
+        self.trusted = authorities
+        if authorities and self.incoming is not None:
+            self.incoming.add_authorities(authorities)
 
     @property
     def options(self) -> TlsOptions:
@@ -215,12 +227,14 @@ class Tls:
         certificate = tls_session.getpeercert() or {}
         return not any(name[0] == "URI" and "/svc/" in str(name[1]) for name in certificate.get("subjectAltName", ()))
 
-    def is_authorized_server(self, tls_session: ssl.SSLObject) -> bool:
-        """Return whether the peer may open a Raft connection: whether it has the name of the local servers, if it needs it."""
-        if not self.server_name_setting:
-            return True
+    def find_server_refusal(self, tls_session: ssl.SSLObject) -> TlsFailure | None:
+        """Return why the certificate of an incoming connection is not that of a local server, or None if it may be one."""
         certificate = tls_session.getpeercert() or {}
-        return ("DNS", self.server_name()) in certificate.get("subjectAltName", ())
+        if self.server_name_setting and ("DNS", self.server_name()) not in certificate.get("subjectAltName", ()):
+            return TlsFailure(f"certificate that does not contain the name {self.server_name()}", self.server_name_setting)
+        if certificate and is_from_added_authority(tls_session):
+            return TlsFailure("certificate from the authority of Connect, which cannot name a server", "ca_file or ca_path")
+        return None
 
 
 def _server_name(options: TlsOptions, datacenter: str | None = None) -> str:
@@ -247,7 +261,7 @@ def _check_own_name(options: TlsOptions) -> None:
         )
 
 
-def _create_context(protocol: int, options: TlsOptions) -> ssl.SSLContext:
+def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
     context = AlertingContext(protocol)
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
@@ -288,6 +302,19 @@ def _load_authority(context: ssl.SSLContext, option: str, path: Path) -> None:
         context.load_verify_locations(path)
     except OSError as error:
         raise InvalidTls(option, f"{option} {path} can't be used: {_describe_reason(error)}") from None
+
+
+def _load_own_intermediates(context: ssl.SSLContext, cert_file: str) -> None:
+    """Load the intermediate certificates in `cert_file`, which are valid only with a trusted root.
+
+    OpenSSL takes the first loaded issuer with a matching name, before those that the peer sends. An authority of `Tls.trust` that
+    copies the name of an intermediate would otherwise make this server refuse the other servers.
+    """
+    parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    _load_authority(parser, "cert_file", Path(cert_file))
+    for fields, certificate in zip(parser.get_ca_certs(), parser.get_ca_certs(binary_form=True), strict=True):
+        if fields["subject"] != fields["issuer"]:
+            context.load_verify_locations(cadata=certificate)
 
 
 def list_certificate_files(directory: Path) -> list[Path]:

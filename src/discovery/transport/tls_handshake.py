@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import ssl
+import sys
 import tempfile
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -118,12 +119,42 @@ class AlertingContext(ssl.SSLContext):
     """TLS context whose peers learn why a handshake has failed."""
 
     sslobject_class = _AlertingSession
+    added_authorities: frozenset[bytes] = frozenset()
+    """Certificates in DER that this context trusts only because of `add_authorities`."""
+
+    def add_authorities(self, authorities: str) -> None:
+        """Trust the authorities in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
+        # Only what OpenSSL lists is loaded, so that no certificate is trusted without being remembered in the same encoding.
+        parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        parser.load_verify_locations(cadata=authorities)
+        known = self.get_ca_certs(binary_form=True)
+        for certificate in parser.get_ca_certs(binary_form=True):
+            if certificate not in known:
+                self.added_authorities |= {certificate}
+                self.load_verify_locations(cadata=certificate)
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:
         session = super().wrap_bio(incoming, outgoing, *arguments, **options)
         assert isinstance(session, _AlertingSession)
         session.attach(outgoing)
         return session
+
+
+def is_from_added_authority(session: ssl.SSLObject) -> bool:
+    """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_authorities`.
+
+    The root of the chain that OpenSSL has verified decides, because any authority can copy the name of another one. A resumed
+    session has no chain. Agents do not resume sessions.
+    """
+    context = session.context
+    if not (isinstance(context, AlertingContext) and context.added_authorities):
+        return False
+    if sys.version_info >= (3, 13):
+        chain = session.get_verified_chain()
+    else:
+        unpublished = session._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
+        chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in unpublished]
+    return not chain or chain[-1] in context.added_authorities
 
 
 async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext) -> None:

@@ -30,7 +30,7 @@ from discovery.model.records import DirEntry, Node
 from discovery.model.requests import KeyRequest, KVSRequest, TxnNodeOp, TxnOp, TxnRequest
 from discovery.transport.connection_types import CHILD_PROCESS, RAFT, TLS
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.client import RpcPool
+from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.cluster.raft_attacks import encode_hello
@@ -366,3 +366,29 @@ def test_server_shows_the_metrics_of_its_process(cluster: SecureCluster) -> None
 
     names = ("raft_apply", "raft_commitTime_count", "kvs_apply_sum", "rpc_request")
     until(lambda: list_series() >= {f'consul_ranges_{name}{{process="0"}}' for name in names}, "the metrics of the range")
+
+
+def test_root_that_an_operator_gives_to_the_mesh_names_no_server(cluster: SecureCluster, tmp_path: Path) -> None:
+    mesh = Authority(tmp_path, "mesh")
+    settings = {"Provider": "consul", "Config": {"PrivateKey": mesh.export_key(), "RootCert": Path(mesh.file).read_text()}}
+    until(lambda: cluster.servers[0].http("PUT", "/v1/connect/ca/configuration", settings) or True, "the new root")
+    forged, range_id = mesh.issue("forged", SERVER_NAME), cluster.wait_until_healthy(PREFIX)["ID"]
+    tls = Tls(TlsOptions(ca_file=cluster.authority.file, cert_file=forged[0], key_file=forged[1], verify_outgoing=True))
+
+    async def is_refused(address: Address, method: Method[Any, Any]) -> bool:
+        pool = RpcPool(Dialer(tls))
+        try:
+            await pool.call(address, method, method.request_type())
+        except (RpcError, NoReply) as error:
+            return "for servers of this datacenter only" in str(error)
+        finally:
+            await pool.close()
+        pytest.fail(f"{address} has executed {method}")
+
+    def wait_for_refusal(address: Address, method: Method[Any, Any]) -> None:
+        # The handshake fails until the process knows the new root.
+        until(lambda: asyncio.run(is_refused(address, method)), f"the refusal of {method}", SETTLE_SECONDS)
+
+    for server, process in zip(cluster.servers, list_process_addresses(cluster), strict=True):
+        wait_for_refusal(Address(f"{server.address}:{SERVER_PORT}"), SERVER_KEY_VALUES)
+        wait_for_refusal(process, bind_method(RAISE_INDEX, range_id))

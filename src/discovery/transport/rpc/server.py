@@ -59,9 +59,9 @@ def is_called_by_server(tls: Tls | None, is_server: Callable[[str], bool]) -> bo
     if connection is None:
         return True
     tls_session = connection.transport.get_extra_info("ssl_object")
-    if tls is not None and tls_session is not None and tls.server_name_setting:
-        return tls.is_authorized_server(tls_session)
-    return is_server(connection.peer_host)
+    if tls is None or tls_session is None:
+        return is_server(connection.peer_host)
+    return tls.find_server_refusal(tls_session) is None and (bool(tls.server_name_setting) or is_server(connection.peer_host))
 
 
 class ReplyOutput(Protocol):

@@ -36,7 +36,7 @@ from .addresses import find_raft_address, list_addresses, raft_id
 from .directories import Directories
 from .group import RangeGroup, RunningReplica
 from .group_client import GroupClient
-from .messages import Assignment, Certificates, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
+from .messages import Assignment, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
 from .port import Port
 from .recovery import is_recovery_due, write_peers_file
 from .server_link import ServerLink
@@ -70,7 +70,7 @@ class ReplicaHost:
         self._damaged: set[int] = set()
         self._link = ServerLink(channel)
         self._tls = Tls(settings.certificates.options)
-        self._trust(settings.certificates)
+        self._tls.trust(settings.certificates.trusted)
         self.dialer = Dialer(self._tls, bind_address=settings.bind_address)
         self.groups = GroupClient(
             self.dialer,
@@ -139,15 +139,11 @@ class ReplicaHost:
         for each in self._replicas.values():
             each.update()
         if settings.certificates != previous.certificates:
+            self._tls.trust(settings.certificates.trusted)
             try:
                 self._tls.reload(settings.certificates.options)
             except InvalidTls as error:
                 _log.error("range process keeps its certificates; correct the files and reload", extra=fields(error=error))
-            self._trust(settings.certificates)
-
-    def _trust(self, certificates: Certificates) -> None:
-        if certificates.trusted and self._tls.incoming is not None:
-            self._tls.incoming.load_verify_locations(cadata=certificates.trusted)
 
     def _assign(self, assignment: Assignment) -> None:
         self.table, self.servers, self._assigned = assignment.table, assignment.servers, assignment.replicas
