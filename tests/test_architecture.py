@@ -48,7 +48,7 @@ PACKAGES: dict[str, set[str]] = {
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
         "server", "router", "browser_requests", "connection", "guard", "audit", "fastpath", "endpoints", "openapi", "routes",
-        "request", "response", "request_log", "request_metrics", "options", "filters",
+        "request", "response", "request_log", "request_metrics", "options",
     ),
     "server": (
         "server", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",

@@ -5,11 +5,11 @@ import json
 
 import pytest
 
-from discovery.http.filters.evaluation import compile_filter
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import to_json
 from discovery.http.response.views import CheckView, ProxyView, ServiceView
 from discovery.model.duration import Duration
+from discovery.model.filters.evaluation import compile_filter
 from discovery.model.records import CheckDefinition, CheckServiceNode, HealthCheck, Node, NodeService, Proxy, Record, Upstream
 from discovery.model.requests import NodeInfo, NodeServices, TxnResponse, TxnResult
 

@@ -7,7 +7,6 @@ import pytest
 from discovery.acl.identity import PermissionDenied
 from discovery.features.login.methods.attributes import ServiceAccount, from_claims, from_service_account
 from discovery.features.login.methods.bindings import bind, check_rule
-from discovery.http.filters.syntax import load_parser
 from discovery.model.acl import (
     AclLink,
     AuthMethod,
@@ -18,6 +17,7 @@ from discovery.model.acl import (
     TemplateVariables,
 )  # fmt: skip
 from discovery.model.errors import RequestFailed
+from discovery.transport.filtering import load_parser
 
 LOGIN = from_claims({"team": "Shop", "user": "ann"}, {"groups": ["dev", "ops"]})
 

@@ -9,12 +9,12 @@ import re
 
 from msgspec.structs import fields
 
-from discovery.http.filters.evaluation import compile_filter
-from discovery.http.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.agent import AgentService
+from discovery.model.filters.evaluation import compile_filter
+from discovery.model.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
 from tests.fuzz.target import Target
-from tests.http.filters.test_evaluation import INSTANCE, WEB
+from tests.model.filters.test_evaluation import INSTANCE, WEB
 
 _RECORDS: dict[type, list[object]] = {
     ServiceNode: [WEB, ServiceNode()],

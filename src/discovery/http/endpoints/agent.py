@@ -13,8 +13,6 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.http.filters.evaluation import compile_filter
-from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
@@ -24,12 +22,14 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.tasks import load_module
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
+from discovery.transport.filtering import load_parser
 
 from .access import (
     AGENT_READ,

@@ -5,8 +5,6 @@ from typing import Final
 
 import msgspec
 
-from discovery.http.filters.evaluation import apply_filter, compile_filter
-from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
@@ -17,6 +15,7 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
+from discovery.model.filters.evaluation import compile_filter
 from discovery.model.gateway_services import GatewayService
 from discovery.model.naming import always
 from discovery.model.records import Node, NodeService, Record, ServiceNode, build_service_node
@@ -38,6 +37,7 @@ from discovery.model.requests import (
     ServiceSpecificRequest,
 )
 from discovery.tasks import in_batches
+from discovery.transport.filtering import apply_filter, load_parser
 
 from .access import server_decides
 from .gateway_services import read_gateway_services

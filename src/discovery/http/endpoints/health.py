@@ -5,8 +5,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.http.filters.evaluation import apply_filter
-from discovery.http.filters.syntax import FilterError
 from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import QueryT, RequestContext
@@ -16,6 +14,7 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.delegate import ROW_BYTES
 from discovery.model.errors import InvalidRequest
+from discovery.model.filters.syntax import FilterError
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
 from discovery.model.requests import (
@@ -26,6 +25,7 @@ from discovery.model.requests import (
     ServiceDumpRequest,
 )
 from discovery.tasks import Pauses, in_batches
+from discovery.transport.filtering import apply_filter
 
 from .access import server_decides
 from .catalog import build_service_request

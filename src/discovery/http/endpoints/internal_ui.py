@@ -5,7 +5,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy
@@ -27,6 +26,7 @@ from discovery.model.requests import (
 )
 from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import in_batches, join_in_steps
+from discovery.transport.filtering import apply_filter
 
 from .access import server_decides
 from .gateway_services import read_gateway_services

@@ -8,8 +8,6 @@ import msgspec
 
 from discovery.acl.identities import check_identities
 from discovery.acl.identity import PermissionDenied
-from discovery.http.filters.evaluation import compile_filter
-from discovery.http.filters.syntax import FilterError, load_parser
 from discovery.model.acl import (
     AclLink,
     AclToken,
@@ -21,6 +19,9 @@ from discovery.model.acl import (
     TemplateVariables,
 )  # fmt: skip
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.filters.evaluation import compile_filter
+from discovery.model.filters.syntax import FilterError
+from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, Attributes, ServiceAccount, from_claims, from_service_account
 from .config import read_jwt_config

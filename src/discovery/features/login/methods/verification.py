@@ -8,10 +8,10 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from discovery.acl.identity import PermissionDenied
-from discovery.http.filters.syntax import load_parser
 from discovery.model.acl import AuthMethod
 from discovery.model.errors import DiscoveryError
 from discovery.tasks import load_module
+from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, KUBERNETES, Attributes, ServiceAccount, from_service_account
 from .claims import InvalidClaim, check_claims, map_claims

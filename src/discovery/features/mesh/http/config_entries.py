@@ -17,7 +17,6 @@ from discovery.features.mesh.schema import (
     ConfigEntryLocation,
 )
 from discovery.http.endpoints.access import server_decides
-from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import COMMON, READ, Operation, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import DecodeError
@@ -28,6 +27,7 @@ from discovery.model import methods
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
+from discovery.transport.filtering import apply_filter
 
 _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
     "service-defaults": {"TransparentProxy": {}},

@@ -22,7 +22,6 @@ from discovery.features.mesh.schema import (
     IntentionRequest,
 )
 from discovery.http.endpoints.access import handler_decides, server_decides
-from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
@@ -36,6 +35,7 @@ from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest
 from discovery.tasks import in_batches
+from discovery.transport.filtering import apply_filter
 
 from .config_entries import decode_entry
 

@@ -21,7 +21,6 @@ from discovery.features.mesh.schema import (
     IntentionQueryRequest,
     IssuedCertificate,
 )
-from discovery.http.filters.evaluation import apply_filter
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS, ResolverSubset
@@ -31,6 +30,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode
 from discovery.tasks import in_batches
+from discovery.transport.filtering import apply_filter
 
 _WAIT_SECONDS: Final = 600
 _PREPARED_QUERY_SECONDS: Final = 30.0

@@ -4,7 +4,6 @@ The grammar is that of Consul's documentation. Keywords are not reserved: where 
 a value. Parsing takes linear time.
 """
 
-import asyncio
 import re
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -98,7 +97,7 @@ def parse_filter(text: str) -> Expression:
         raise FilterError(f"the expression is longer than {MAX_LENGTH} characters")
     try:
         # The transformer of the parser replaces lark's tree by an `Expression`.
-        expression = cast(Expression, _parser().parse(text))
+        expression = cast(Expression, get_parser().parse(text))
     except UnexpectedInput as error:
         raise FilterError(_format_syntax_error(text, error)) from None
     if expression.depth > MAX_DEPTH:
@@ -106,14 +105,8 @@ def parse_filter(text: str) -> Expression:
     return expression
 
 
-async def load_parser() -> None:
-    """Create the parser in a thread, unless this has been done. Call it before `parse_filter` on the event loop."""
-    if not _parser.cache_info().currsize:
-        await asyncio.to_thread(_parser)
-
-
 @cache
-def _parser() -> "Lark":
+def get_parser() -> "Lark":
     """Return the parser. It is created on first use, because importing lark takes longer than most agents need to start."""
     from lark import Lark, Transformer
 

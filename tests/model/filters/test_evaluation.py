@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.http.filters.evaluation import apply_filter, compile_filter
-from discovery.http.filters.syntax import FilterError
 from discovery.model.agent import AgentService
+from discovery.model.filters.evaluation import compile_filter
+from discovery.model.filters.syntax import FilterError
 from discovery.model.records import (
     CheckServiceNode,
     HealthCheck,
@@ -22,6 +22,7 @@ from discovery.model.records import (
     Upstream,
     Weights,
 )
+from discovery.transport.filtering import apply_filter
 
 WEB = ServiceNode(
     node="n1",

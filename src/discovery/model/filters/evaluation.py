@@ -8,20 +8,18 @@ Source: Consul's documentation of filtering. The error texts are those of Consul
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Final, TypeVar, Union, get_args, get_origin
+from typing import Any, Final, Union, get_args, get_origin
 
 import msgspec
 
 from discovery.model.go_text import go_quote, parse_bool
 from discovery.model.patterns import InvalidPattern, PatternBudget
-from discovery.tasks import in_batches
 
-from .syntax import And, Comparison, Expression, FilterError, Not, Or, load_parser, parse_filter
+from .syntax import And, Comparison, Expression, FilterError, Not, Or, parse_filter
 
-T = TypeVar("T")
 Predicate = Callable[[Any], bool]
 
 _MAX_DIGITS: Final = 19
@@ -39,15 +37,6 @@ _list_fields: Final = cache(msgspec.structs.fields)
 def compile_filter(expression: str, record_type: type) -> Predicate:
     """Compile an expression to a predicate for records of `record_type`. Raises `FilterError`."""
     return _compile(parse_filter(expression), record_type, PatternBudget())
-
-
-async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -> list[T]:
-    """Return the items that match `expression`, or all items if it is empty. Pauses if there are many."""
-    if not expression:
-        return list(items)
-    await load_parser()
-    matches = compile_filter(expression, record_type)
-    return [item async for batch in in_batches(items) for item in batch if matches(item)]
 
 
 def _compile(expression: Expression, record_type: type, patterns: PatternBudget) -> Predicate:
