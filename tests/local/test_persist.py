@@ -329,3 +329,56 @@ def test_damaged_check_of_newer_consul_is_critical_until_registered(tmp_path: Pa
         await local.close()
 
     simulate(scenario())
+
+
+SIDECAR = "api-sidecar-proxy"
+DEFAULT_CHECKS = {f"service:{SIDECAR}:1", f"service:{SIDECAR}:2"}
+
+
+def write_sidecar(folder: Path, fields: dict[str, Any], *, has_own_check: bool) -> None:
+    """Write the service `api` with a TTL check, and its sidecar without the files of its default checks."""
+    proxy = {"DestinationServiceName": "api", "DestinationServiceID": "api", "LocalServiceAddress": "10.0.0.2"}
+    sidecar = {"Kind": "connect-proxy", "ID": SIDECAR, "Service": SIDECAR, "Port": 21000, "Proxy": proxy, **fields}
+    write_newer_consul_file(folder / "services", "api", {"Service": {"ID": "api", "Service": "api"}})
+    write_newer_consul_file(folder / "services", SIDECAR, {"Service": sidecar, "Token": "t", "LocallyRegisteredAsSidecar": True})
+    for service in ("api", SIDECAR)[: 1 + has_own_check]:
+        check = {"CheckID": f"own-{service}", "Name": "own", "ServiceID": service}
+        write_newer_consul_file(folder / "checks", f"own-{service}", {"Check": check, "ChkType": {"TTL": int(TTL)}})
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_own_check", "address"),
+    [
+        ({"PeerName": ""}, False, "10.0.0.2:21000"),
+        ({"PeerName": "", "Address": "fd00::1"}, True, "[fd00::1]:21000"),
+        ({}, False, "10.0.0.2:21000"),
+    ],
+)
+def test_sidecar_gets_the_checks_whose_files_consul_deletes(
+    tmp_path: Path, fields: dict[str, Any], has_own_check: bool, address: str
+) -> None:
+    write_sidecar(tmp_path, fields, has_own_check=has_own_check)
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        assert set(local.check_ids_of(SIDECAR)) - {f"own-{SIDECAR}"} == DEFAULT_CHECKS
+        listening, alias = (local.check_entries[check_id] for check_id in sorted(DEFAULT_CHECKS))
+        assert listening.spec is not None
+        assert alias.spec is not None
+        assert (listening.spec.tcp, alias.spec.alias_service, alias.token) == (address, "api", "t")
+        assert (listening.check.status, alias.check.status) == ("critical", "critical")
+        await local.close()
+
+    simulate(scenario())
+    simulate(scenario())
+
+
+def test_sidecar_of_an_older_agent_keeps_only_its_own_check(tmp_path: Path) -> None:
+    write_sidecar(tmp_path, {"Meta": {"PeerName": ""}}, has_own_check=True)
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        assert set(local.check_ids_of(SIDECAR)) == {f"own-{SIDECAR}"}
+        await local.close()
+
+    simulate(scenario())

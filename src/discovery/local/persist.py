@@ -114,6 +114,10 @@ class RegistrationStore:
         self.checks.rename_foreign_files(attrgetter("check.check_id"))
         self.states.rename_foreign_files(attrgetter("check_id"))
 
+    def is_from_newer_consul(self, service_id: str) -> bool:
+        """Return whether Consul 1.13 or later has written the file of a service. Raises `OSError`."""
+        return "PeerName" in self.services.load_fields(service_id).get("Service", ())
+
     def remove_service(self, service_id: str) -> None:
         """Remove the file of a service, and Consul's copy of its central configuration. Raises `OSError`."""
         self.services.remove(service_id)
@@ -162,6 +166,11 @@ class Folder(Generic[T]):
             return None
         path = self._path / file_name(key)
         return self._read(path) if path.exists() else None
+
+    def load_fields(self, key: str) -> dict[str, Any]:
+        """Return all fields of a file that `load_all` has accepted, also those that the record lacks. Raises `OSError`."""
+        path = self._path and self._path / file_name(key)
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path and path.exists() else {}
 
     def load_all(self, substitute: Callable[[str], tuple[str, T]] | None = None) -> Iterator[T]:
         """Yield all readable records in a fixed order. Raises `OSError`.

@@ -69,7 +69,7 @@ from .registration import (
 )
 from .registry import Registry
 from .settings import Settings
-from .sidecar import sidecar_id
+from .sidecar import list_omitted_checks, sidecar_id
 from .states import CheckStates, hash_target
 from .tag_overrides import TagOverrides
 
@@ -133,6 +133,8 @@ class LocalState:
             dropped = {saved.service.id for saved in saved_services if not self._restore_service(saved)}
             for saved_check in list(self._store.checks.load_all(lambda name: self._substitute_check(name, saved_services))):
                 self._restore_check(saved_check, dropped)
+            for entry in [each for each in self._registry.services.values() if each.sidecar and each.source != FILE]:
+                self._restore_default_checks(entry.as_registered)
         self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
         self.tag_overrides.finish_start(self._registry.services)
@@ -616,6 +618,20 @@ class LocalState:
             extra=fields(service=service_id, other=present.service.id),
         )
         return present.service.id == service_id
+
+    def _restore_default_checks(self, sidecar: ServiceEntry) -> None:
+        """Add the default checks of a stored sidecar. Without them, it would be healthy while its service has failed.
+
+        Newer releases of Consul add them to every sidecar at each start, and delete their files. Other agents store them, so a
+        sidecar of theirs that has any check keeps what it has.
+        """
+        has_checks = not all(map(is_reserved, self._registry.check_ids_of(sidecar.service.id)))
+        if has_checks and not self._store.is_from_newer_consul(sidecar.service.id):
+            return
+        for check in list_omitted_checks(sidecar.service, sidecar.token):
+            if check.check_id not in self._registry.checks:
+                self._put_check(check, REMOTE, restored=True)
+        self._save_service(sidecar)
 
     def _substitute_check(self, name: str, saved_services: Sequence[SavedService]) -> tuple[str, SavedCheck]:
         """Return the ID and a critical check for the damaged file `name`. It belongs to the node if its service is unknown."""

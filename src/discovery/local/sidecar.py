@@ -12,10 +12,11 @@ import msgspec
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest
-from discovery.model.records import Proxy, is_default_scope
+from discovery.model.identifiers import join_host_port
+from discovery.model.records import NodeService, Proxy, is_default_scope
 from discovery.model.service_rules import CONNECT_PROXY, format_errors
 
-from .definitions import find_port
+from .definitions import find_port, list_service_checks
 from .settings import Settings
 
 LISTENING_CHECK_NAME: Final = "Connect Sidecar Listening"
@@ -41,6 +42,7 @@ def create_sidecar(
         raise InvalidRequest(format_errors(["A SidecarService cannot have a nested SidecarService"]))
     service_id = parent.id or parent.name
     port = find_port(spec) or current_port or _find_free_port(settings, used_ports)
+    has_checks = spec.check is not None or spec.checks
     return msgspec.structs.replace(
         spec,
         id=sidecar_id(service_id),
@@ -53,7 +55,7 @@ def create_sidecar(
         panic_threshold=spec.panic_threshold or parent.panic_threshold,
         token=spec.token or parent.token,
         proxy=_fill_proxy(parent, spec.proxy or Proxy()),
-        checks=spec.checks if spec.check is not None or spec.checks else _default_checks(service_id, spec, port),
+        checks=spec.checks if has_checks else _list_default_checks(service_id, spec.address, port, spec.socket_path),
     )
 
 
@@ -74,12 +76,20 @@ def _fill_proxy(parent: ServiceSpec, proxy: Proxy) -> Proxy:
     )
 
 
-def _default_checks(service_id: str, sidecar: ServiceSpec, port: int) -> list[CheckSpec]:
+def _list_default_checks(service_id: str, host: str, port: int, socket_path: str) -> list[CheckSpec]:
+    """Return the checks of a sidecar whose definition has none. `service_id` is that of its parent."""
     alias = CheckSpec(name=f"Connect Sidecar Aliasing {service_id}", alias_service=service_id)
-    if sidecar.socket_path:
+    if socket_path:
         return [alias]
-    address = f"{sidecar.address or '127.0.0.1'}:{port}"
+    address = join_host_port(host or "127.0.0.1", port)
     return [CheckSpec(name=LISTENING_CHECK_NAME, tcp=address, interval=Duration.from_seconds(10)), alias]
+
+
+def list_omitted_checks(sidecar: NodeService, token: str) -> list[CheckSpec]:
+    """Return the default checks that Consul gives to a stored sidecar, with their IDs."""
+    host = sidecar.address or sidecar.proxy.local_service_address
+    checks = _list_default_checks(sidecar.id.removesuffix(sidecar_id("")), host, sidecar.port, sidecar.socket_path)
+    return list_service_checks(ServiceSpec(id=sidecar.id, name=sidecar.service, token=token, checks=checks))
 
 
 def _find_free_port(settings: Settings, used_ports: Collection[int]) -> int:
