@@ -5,6 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.expanded_token import ExpandedToken, expand_token
+from discovery.acl.identities import has_service_identity
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -12,6 +13,7 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
+from discovery.tasks import in_batches
 
 from .access import server_decides
 from .acl import AclObjects, match_id, require_name, requires_acl, unknown_token_reply
@@ -71,7 +73,11 @@ async def list_all(context: RequestContext) -> Reply:
         **context.query_options(),
     )
     reply = await context.call(methods.ACL_TOKEN_LIST, request)
-    return await context.query_reply(reply.tokens or [], reply)
+    tokens = reply.tokens or []
+    if name := request.service_name:
+        # Older servers ignore this field.
+        tokens = [token async for batch in in_batches(tokens) for token in batch if has_service_identity(token, name)]
+    return await context.query_reply(tokens, reply)
 
 
 @documented("Creates a token.", params=COMMON, body=a.AclToken, reply=a.AclToken)
