@@ -441,6 +441,15 @@ async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         await pauses.pause_if_due()
 
 
+async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T]:
+    """Return the items in the order of their keys, with pauses. Items with equal keys keep their order."""
+    by_key: dict[float, list[T]] = {}
+    async for batch in in_batches(items):
+        for item in batch:
+            by_key.setdefault(key(item), []).append(item)
+    return await join_in_steps(by_key[each] for each in sorted(by_key))
+
+
 async def release_in_steps(reply: object, *, keep: object = None) -> None:
     """Empty the long lists of a Struct, except those that `keep` uses too. To free a million objects at once takes long."""
     pauses, shared = Pauses(), set(map(id, find_long_lists(keep)))

@@ -63,6 +63,16 @@ def entry(kind: str, name: str, **fields: Any) -> Step:
     return Step("ConfigEntry.Apply", "PUT config", "true", {"Kind": kind, "Name": name, **fields})
 
 
+def selects(request: str, kept: str, lost: str) -> Step:
+    return Step("", f"GET {request}", f"^(?!.*{lost}).*{kept}")
+
+
+def instance(name: str, *tags: str) -> Step:
+    service = {"ID": name, "Service": "api", "Tags": tags, "Connect": {"Native": True}}
+    check = {"CheckID": name, "Name": name, "ServiceID": name}
+    return Step("", "PUT catalog/register", "true", {**NODE, "Service": service, "Check": check})
+
+
 NODE: Final = {"Node": "n1", "Address": "192.0.2.1"}
 CHECK: Final = {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "db", "Definition": {"Interval": "7s"}}
 INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "SourceType": "consul", "Action": "deny", "Meta": {"a": ""}}
@@ -189,6 +199,41 @@ STEPS: Final = (
     Step("Coordinate.ListNodes", "GET coordinate/nodes", r'"Vec":\[0.5,'),
     Step("Coordinate.Node", "GET coordinate/node/n1", r'"Vec":\[0.5,'),
 )
+SELECTION_STEPS: Final = (
+    instance("api-1", "a", "b"),
+    instance("api-2", "a"),
+    *(
+        selects(request, "api-1", "api-2")
+        for request in (
+            "health/service/api?filter=b+in+Service.Tags",
+            "health/service/api?filter=b+in+Service.Tags&index=1",
+            "health/service/api?filter=b+in+Service.Tags&cached",
+            "health/service/api?tag=a&tag=b",
+            "health/connect/api?filter=b+in+Service.Tags",
+            "health/checks/api?filter=b+in+ServiceTags",
+            "health/state/any?filter=b+in+ServiceTags",
+            "health/node/n1?filter=b+in+ServiceTags",
+            "catalog/service/api?filter=b+in+ServiceTags",
+            "catalog/service/api?tag=a&tag=b",
+            "catalog/connect/api?filter=b+in+ServiceTags",
+            "catalog/node/n1?filter=b+in+Tags",
+            "catalog/node-services/n1?filter=b+in+Tags",
+        )
+    ),
+    Step("", "GET health/checks/api?tag=b", "api-1.*api-2"),
+    selects("catalog/nodes?filter=Node==n1", '"n1"', '"server"'),
+    selects("internal/ui/nodes?filter=Node==n1", '"n1"', '"server"'),
+    selects("catalog/services?filter=ServiceName==api", '"api"', '"db"'),
+    selects("internal/ui/services?filter=Service.Service==api", '"api"', '"db"'),
+    Step("", "POST connect/intentions", "ID", {**INTENTION, "SourceName": "first"}),
+    Step("", "POST connect/intentions", "ID", {**INTENTION, "SourceName": "second"}),
+    selects("connect/intentions?filter=SourceName==first", "first", "second"),
+    Step("", "GET config/service-resolver?filter=Name==db", '"ConnectTimeout":"7s"'),
+    Step("", "GET config/service-resolver?filter=Name!=db", r"^(\[\]|null)$"),
+    Step("", "GET health/service/api?filter=Nonsense==1", 'Selector "Nonsense" is not valid', status=0),
+    Step("", "GET catalog/nodes?near=n1", r'^\[{"ID":"","Node":"n1"'),
+)
+"""Parameters that one program applies in its client, and the other in its server."""
 LAST_STEPS: Final = (
     Step("ACL.RoleDelete", "DELETE acl/role/<role>", "true"),
     Step("ACL.PolicyDelete", "DELETE acl/policy/<policy>", "true"),
@@ -197,6 +242,7 @@ LAST_STEPS: Final = (
 )
 OUR_CLIENT_STEPS: Final = (
     Step("", "GET acl/token/<token>?expanded", '"ExpandedPolicies":.*agent_prefix'),
+    Step("", "GET acl/tokens?servicename=none", r"^\[\]$"),
     Step("", "GET config/mesh/mesh", "not found", status=404),
     Step("", "GET config/jwt-provider", r"^\[\]$"),
     Step("", "DELETE config/service-defaults/web?cas=1", "false"),
@@ -291,5 +337,5 @@ def test_methods_work_between_the_programs(agents: tuple[Agent, Agent]) -> None:
     for step in (*STEPS, *(OUR_CLIENT_STEPS if isinstance(server, ConsulAgent) else ())):
         run_step(client, step, ids)
     asyncio.run(call_directly(server, ids))
-    for step in LAST_STEPS:
+    for step in (*SELECTION_STEPS, *LAST_STEPS):
         run_step(client, step, ids)

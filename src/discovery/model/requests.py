@@ -142,9 +142,14 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     ingress: bool = always(bool)
     with_times: bool = False
     """As in `ServiceDumpRequest`, for `Health.ServiceNodes`."""
+    health_filter_type: int = 0
+    """For `Health.ServiceNodes`, from Consul's agents after 1.16. 1: no instances with a critical check. 2: only passing ones."""
 
     def list_required_tags(self) -> list[str]:
-        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
+        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`.
+
+        Release 0.2.0 sends its first tag in `service_tag` too. Consul's servers then ignore the list.
+        """
         if not self.tag_filter:
             return []
         return list(self.service_tags) if self.service_tags else [self.service_tag]

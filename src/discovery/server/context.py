@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
@@ -33,6 +35,7 @@ from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
 from .execution.lock_delays import LockDelays
+from .execution.selection import Selection
 from .execution.store_reads import LongRead, StoreRead
 from .leader.access import AccessDuty
 from .leader.autopilot import Autopilot
@@ -85,13 +88,14 @@ class GroupContext:
         *,
         rule: Rule,
         long: LongRead | None = None,
+        selection: Selection | None = None,
     ) -> None:
         """Add a blocking query of the store, with all consistency modes. Its result becomes the field `field` of the reply.
 
-        `long` replaces `query` for long lists.
+        `long` replaces `query` for long lists. `selection` applies the filter and the origin of a request.
         """
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
-        self.dispatcher.add(method, Endpoint(rule, read=read, allow_stale=True))
+        self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
 
     def add_write(
         self, method: Method[Request, Any], validate: Callable[[Request], Any], *, rule: Rule, duration: Sample | None = None

@@ -1,11 +1,15 @@
 """Filter expressions on the event loop, for the HTTP API and for RPC. `model.filters` parses and evaluates them."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.filters.syntax import get_parser
+from discovery.model.records import CheckServiceNode, NodeService, ServiceNode, build_service_node
+from discovery.model.requests import IndexedNodeServiceList, IndexedNodeServices
 from discovery.tasks import in_batches
 
 T = TypeVar("T")
@@ -24,3 +28,34 @@ async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -
     await load_parser()
     matches = compile_filter(expression, record_type)
     return [item async for batch in in_batches(items) for item in batch if matches(item)]
+
+
+async def filter_node_services(expression: str, reply: IndexedNodeServices) -> IndexedNodeServices:
+    """Return the node with its matching services. An invalid expression is an error even if the node does not exist."""
+    found = reply.node_services
+    matching = await apply_filter(expression, NodeService, list(((found and found.services) or {}).values()))
+    if found is None or not expression:
+        return reply
+    return replace(reply, node_services=replace(found, services={service.id: service for service in matching}))
+
+
+async def filter_node_service_list(expression: str, reply: IndexedNodeServiceList) -> IndexedNodeServiceList:
+    """Return what `filter_node_services` does, for the reply with a list."""
+    found = reply.node_services
+    matching = await apply_filter(expression, NodeService, found.services or ())
+    return reply if found.services is None else replace(reply, node_services=replace(found, services=matching))
+
+
+async def list_matching_services(
+    expression: str, node_meta: Mapping[str, str] | None, instances: Sequence[CheckServiceNode]
+) -> dict[str, list[str]]:
+    """Return the tags of the matching instances by service name. The selectors are the fields of `ServiceNode`."""
+    await load_parser()
+    matches = compile_filter(expression, ServiceNode)
+    tags_by_service: dict[str, dict[str, None]] = {}
+    async for batch in in_batches(instances):
+        for node, service in ((item.node, item.service) for item in batch):
+            on_wanted_node = all((node.meta or {}).get(key) == value for key, value in (node_meta or {}).items())
+            if on_wanted_node and matches(build_service_node(node, service)):
+                tags_by_service.setdefault(service.service, {}).update(dict.fromkeys(service.tags))
+    return {name: list(tags) for name, tags in tags_by_service.items()}

@@ -7,14 +7,17 @@ content is a sequence of MessagePack values. The functions work on documents: di
 Source: the messages of Consul 1.8.7 and 1.16.4.
 """
 
+import re
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeAlias, TypeVar
+from functools import cache
+from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
 import msgpack
 import msgspec
 
 from discovery.model.config_entries import round_weight
 from discovery.model.duration import Duration
+from discovery.model.errors import InvalidRequest
 from discovery.model.server_members import STATUS_NAMES
 from discovery.model.timestamp import Timestamp
 
@@ -54,6 +57,60 @@ _AUTOPILOT_GROUPS: Final = {
     "Stats": ("LastContact", "LastTerm", "LastIndex"),
     "Health": ("Healthy", "StableSince"),
 }
+
+
+# --- Fields that our servers cannot apply ---
+
+_SCOPES: Final = (
+    "Namespace", "Partition", "SourcePartition", "DestinationPartition", "EvaluateInNamespace", "EvaluateInPartition",
+)  # fmt: skip
+_UNSUPPORTED: Final = {
+    **dict.fromkeys(_SCOPES, "this cluster has no namespaces and no partitions"),
+    **dict.fromkeys(("Peer", "PeerName", "SamenessGroup"), "this cluster has no peers"),
+    "MergeCentralConfig": "read a proxy with its central configuration from /v1/agent/service/ of its agent",
+}
+"""Fields of Consul's requests that change the result, and that our records lack, with the explanation for the caller."""
+_ANY_SCOPE: Final = ("default", "*")
+_USES: Final = {
+    (key := go_msgpack.encode(name)): re.compile(key + rb"(?![\xa0\xc0\xc2]" + (rb"|\xa7default)" if name in _SCOPES else b")"))
+    for name in _UNSUPPORTED
+}
+"""Pattern for each encoded name, if it is not followed by an empty text, nil, false or the default scope."""
+
+
+def may_be_unsupported(body: bytes) -> bool:
+    """Return whether an encoded request needs `refuse_unsupported`. This costs much less than decoding it again."""
+    return any(key in body and use.search(body) for key, use in _USES.items())
+
+
+def refuse_unsupported(value: object, record_type: object) -> None:
+    """Raise `InvalidRequest` if decoding `value` as `record_type` would drop a field that changes the result.
+
+    `value` is a document, or a result of `go_msgpack.unpack`.
+    """
+    if isinstance(value, list):
+        for item in value:
+            refuse_unsupported(item, record_type)
+    if not isinstance(value, dict) or (declared := _list_declared(record_type)) is None:
+        return
+    for name, item in ((_to_text(key), _to_text(item)) for key, item in value.items()):
+        if name in declared:
+            refuse_unsupported(item, declared[name])
+        elif item and name in _UNSUPPORTED and not (name in _SCOPES and item in _ANY_SCOPE):
+            raise InvalidRequest(f"{name} {item!r:.100} is not supported: {_UNSUPPORTED[name]}")
+
+
+def _to_text(value: Any) -> Any:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value
+
+
+@cache
+def _list_declared(kind: Any) -> dict[str, Any] | None:
+    """Return the type of each field of a record, or of the records in a list. None: `kind` has no records."""
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+    parts = () if get_origin(kind) is dict else get_args(kind)
+    return next((found for part in parts if (found := _list_declared(part)) is not None), None)
 
 
 # --- Documents ---

@@ -166,7 +166,7 @@ async def test_query_for_cluster_peer_returns_empty_result(api: ApiHarness, path
 async def test_service_instances_are_selected_by_tags_and_filter(api: ApiHarness) -> None:
     response = await api.get("/v1/catalog/service/web?tag=a&tag=b&filter=x+in+ServiceTags")
     request = api.delegate.last_request
-    assert (request.service_name, request.service_tags, request.service_tag, request.tag_filter) == ("web", ["a", "b"], "a", True)
+    assert (request.service_name, request.service_tags, request.service_tag, request.tag_filter) == ("web", ["a", "b"], "", True)
     assert len(response.json()) == 1
 
 

@@ -15,14 +15,12 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
-from discovery.model.filters.evaluation import compile_filter
 from discovery.model.gateway_services import GatewayService
 from discovery.model.naming import always
-from discovery.model.records import Node, NodeService, Record, ServiceNode, build_service_node
+from discovery.model.records import Node, Record, ServiceNode
 from discovery.model.requests import (
     DCSpecificRequest,
     DeregisterRequest,
-    IndexedCheckServiceNodes,
     IndexedNodes,
     IndexedNodeServiceList,
     IndexedNodeServices,
@@ -36,8 +34,7 @@ from discovery.model.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
-from discovery.tasks import in_batches
-from discovery.transport.filtering import apply_filter, load_parser
+from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
 
 from .access import server_decides
 from .gateway_services import read_gateway_services
@@ -112,17 +109,8 @@ async def list_services(context: RequestContext) -> Reply:
 async def _list_filtered_services(context: RequestContext) -> Reply:
     """List the services that have instances matching the filter, with the tags of these instances."""
     result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.query_options()))
-    reply: IndexedCheckServiceNodes = result.reply
-    meta = parse_key_value_pairs(context.params.get_all("node-meta")) or {}
-    await load_parser()
-    matches = compile_filter(context.params.get("filter"), ServiceNode)
-    tags_by_service: dict[str, dict[str, None]] = {}
-    async for batch in in_batches(reply.nodes):
-        for node, service in ((item.node, item.service) for item in batch):
-            on_wanted_node = all((node.meta or {}).get(key) == value for key, value in meta.items())
-            if on_wanted_node and matches(build_service_node(node, service)):
-                tags_by_service.setdefault(service.service, {}).update(dict.fromkeys(service.tags))
-    return await result.to_reply({name: list(tags) for name, tags in tags_by_service.items()})
+    meta = parse_key_value_pairs(context.params.get_all("node-meta"))
+    return await result.to_reply(await list_matching_services(context.params.get("filter"), meta, result.reply.nodes))
 
 
 @documented("Lists the instances of a service.", subpath="{service}", params=INSTANCES, reply=list[ServiceNode])
@@ -154,13 +142,7 @@ async def read_node(context: RequestContext) -> Reply:
     request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
     reply: IndexedNodeServices
     reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICES, request)
-    node_services = reply.node_services
-    expression = context.params.get("filter")
-    if expression:
-        # An invalid filter is an error even if the node does not exist.
-        matching = await apply_filter(expression, NodeService, list(((node_services and node_services.services) or {}).values()))
-        if node_services is not None:
-            node_services = NodeServices(node=node_services.node, services={service.id: service for service in matching})
+    node_services = (await filter_node_services(context.params.get("filter"), reply)).node_services
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
 
@@ -169,10 +151,7 @@ async def read_node_services(context: RequestContext) -> Reply:
     request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
     reply: IndexedNodeServiceList
     reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICE_LIST, request)
-    node_services = reply.node_services
-    matching = await apply_filter(context.params.get("filter"), NodeService, node_services.services or ())
-    if node_services.services is not None:
-        node_services = msgspec.structs.replace(node_services, services=matching)
+    node_services = (await filter_node_service_list(context.params.get("filter"), reply)).node_services
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
 
@@ -184,7 +163,7 @@ async def list_gateway_services(context: RequestContext) -> Reply:
 
 def _build_datacenter_request(context: RequestContext) -> DCSpecificRequest:
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))
-    return DCSpecificRequest(source=context.query_source(), node_meta_filters=filters, **context.query_options())
+    return DCSpecificRequest(node_meta_filters=filters, **context.query_options())
 
 
 def build_service_request(context: RequestContext, *, connect: bool = False, ingress: bool = False) -> ServiceSpecificRequest:
@@ -192,12 +171,10 @@ def build_service_request(context: RequestContext, *, connect: bool = False, ing
     tags = context.params.get_all("tag")
     return ServiceSpecificRequest(
         service_name=context.require_subpath("Missing service name"),
-        service_tag=tags[0] if tags else "",
         service_tags=tags or None,
         tag_filter=bool(tags),
         connect=connect,
         ingress=ingress,
-        source=context.query_source(),
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
         **context.query_options(),
     )

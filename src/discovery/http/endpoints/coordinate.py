@@ -42,9 +42,7 @@ async def list_datacenters(context: RequestContext) -> Reply:
 async def list_nodes(context: RequestContext) -> Reply:
     _check_enabled(context)
     reply: IndexedCoordinates
-    reply, cache_policy = await context.read(
-        methods.COORDINATE_LIST_NODES, DCSpecificRequest(source=context.query_source(), **context.query_options())
-    )
+    reply, cache_policy = await context.read(methods.COORDINATE_LIST_NODES, DCSpecificRequest(**context.query_options()))
     return await context.query_reply(_filter_by_segment(context, reply), reply, cache_policy=cache_policy)
 
 

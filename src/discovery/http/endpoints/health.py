@@ -41,7 +41,9 @@ async def list_node_checks(context: RequestContext) -> Reply:
 
 @documented("Lists the checks of a service.", subpath="{service}", params=CHECKS, reply=list[HealthCheck])
 async def list_service_checks(context: RequestContext) -> Reply:
-    return await _query_checks(context, methods.HEALTH_SERVICE_CHECKS, build_service_request(context))
+    # This endpoint has no parameter `tag`, and Consul's servers refuse a request with tags.
+    request = replace(build_service_request(context), service_tags=None, tag_filter=False)
+    return await _query_checks(context, methods.HEALTH_SERVICE_CHECKS, request)
 
 
 @documented(
@@ -51,7 +53,6 @@ async def list_checks_in_state(context: RequestContext) -> Reply:
     request = ChecksInStateRequest(
         state=context.require_subpath("Missing check state"),
         with_times="status-times" in context.params,
-        source=context.query_source(),
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
         **context.query_options(),
     )

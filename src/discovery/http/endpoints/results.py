@@ -14,7 +14,7 @@ from discovery.model.distance import measure_from
 from discovery.model.naming import always
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import DCSpecificRequest, QueryMeta
-from discovery.tasks import in_batches, join_in_steps
+from discovery.tasks import sort_in_steps
 
 T = TypeVar("T")
 
@@ -26,13 +26,7 @@ async def sort_by_distance(context: RequestContext, items: list[T], node_of: Cal
     request = DCSpecificRequest(datacenter=context.datacenter, token=context.token)
     reply = await context.call(methods.COORDINATE_LIST_NODES, request)
     distance_to = measure_from(context.near, reply.coordinates)
-    if distance_to is None:
-        return items
-    by_distance: dict[float, list[T]] = {}
-    async for batch in in_batches(items):
-        for item in batch:
-            by_distance.setdefault(distance_to(node_of(item)), []).append(item)
-    return await join_in_steps(by_distance[distance] for distance in sorted(by_distance))
+    return items if distance_to is None else await sort_in_steps(items, lambda item: distance_to(node_of(item)))
 
 
 def nullify_service_lists(service: NodeService) -> NodeService:

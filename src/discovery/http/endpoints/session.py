@@ -143,9 +143,7 @@ async def list_by_node(context: RequestContext) -> Reply:
 
 @documented("Lists all sessions.", params=READ, reply=list[Session])
 async def list_all(context: RequestContext) -> Reply:
-    return await _query_sessions(
-        context, methods.SESSION_LIST, DCSpecificRequest(source=context.query_source(), **context.query_options())
-    )
+    return await _query_sessions(context, methods.SESSION_LIST, DCSpecificRequest(**context.query_options()))
 
 
 async def _query_sessions(context: RequestContext, method: methods.Method[QueryT, IndexedSessions], request: QueryT) -> Reply:

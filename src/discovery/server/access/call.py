@@ -23,7 +23,7 @@ _CALLER_FIELDS: Final[dict[str, Any]] = {
     **{name: getattr(QueryOptions(), name) for name in QueryOptions.__struct_fields__ if name != "filter"},
     "source": QuerySource(),
 }
-"""Fields of a request that do not affect its result, with their empty values. Agents sort by distance, and not servers."""
+"""Fields of a request that do not affect its result, with their empty values. A list is sorted by distance after its read."""
 
 
 def identify_query(request: Any) -> bytes:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -15,11 +16,12 @@ from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import ANY, CheckServiceNode, HealthCheck, misuses_reserved_id
+from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, ServiceNode, misuses_reserved_id
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
 from discovery.server.context import ServerContext
+from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.timestamps import current_time
 from discovery.state.catalog import CHECKS, NODES, SERVICES
@@ -30,9 +32,12 @@ from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, in_batches
+from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
 _MAX_COMPARISONS: Final = 3
+_NODE_OF_ROW: Final = attrgetter("node")
+_CHECK_SELECTION: Final = Selection(filter_rows("health_checks", HealthCheck), _NODE_OF_ROW)
 
 
 def install(server: ServerContext) -> None:
@@ -61,6 +66,7 @@ def install(server: ServerContext) -> None:
             filter=keep("nodes", catalog_reads.sees_node, NODE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
         ),
+        selection=Selection(filter_rows("nodes", Node), _NODE_OF_ROW),
     )
     server.add_read(
         methods.CATALOG_LIST_SERVICES,
@@ -69,6 +75,7 @@ def install(server: ServerContext) -> None:
         rule=Rule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
         ),
+        selection=Selection(_filter_services, find_source=_request_all_instances),
     )
     server.add_read(
         methods.CATALOG_SERVICE_NODES,
@@ -76,18 +83,21 @@ def install(server: ServerContext) -> None:
         _service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
         rule=Rule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
+        selection=Selection(filter_rows("service_nodes", ServiceNode), _NODE_OF_ROW),
     )
     server.add_read(
         methods.CATALOG_NODE_SERVICES,
         "node_services",
         _node_services,
         rule=Rule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
+        selection=Selection(lambda request, reply: filter_node_services(request.filter, reply)),
     )
     server.add_read(
         methods.CATALOG_NODE_SERVICE_LIST,
         "node_services",
         _node_service_list,
         rule=Rule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
+        selection=Selection(lambda request, reply: filter_node_service_list(request.filter, reply)),
     )
     server.add_read(
         methods.HEALTH_CHECKS_IN_STATE,
@@ -97,12 +107,14 @@ def install(server: ServerContext) -> None:
             filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
         ),
+        selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_NODE_CHECKS,
         "health_checks",
         _node_checks,
         rule=Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_on_node),
+        selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_SERVICE_CHECKS,
@@ -111,6 +123,7 @@ def install(server: ServerContext) -> None:
         rule=Rule(
             filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_instances
         ),
+        selection=_CHECK_SELECTION,
     )
     server.add_read(
         methods.HEALTH_SERVICE_NODES,
@@ -118,6 +131,7 @@ def install(server: ServerContext) -> None:
         _check_service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
         rule=Rule(filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances),
+        selection=Selection(filter_instances, attrgetter("node.node")),
     )
     server.add_read(
         methods.INTERNAL_NODE_INFO,
@@ -130,6 +144,7 @@ def install(server: ServerContext) -> None:
         "dump",
         _catalog_read(lambda reads, q: reads.node_dump()),
         rule=Rule(filter=catalog_reads.filter_node_dump),
+        selection=Selection(filter_rows("dump", r.NodeInfo)),
     )
     server.add_read(
         methods.INTERNAL_SERVICE_DUMP,
@@ -141,6 +156,7 @@ def install(server: ServerContext) -> None:
             filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE),
             may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
         ),
+        selection=Selection(filter_rows("nodes", CheckServiceNode)),
     )
     server.add_read(
         methods.INTERNAL_SERVICE_SUMMARIES,
@@ -335,6 +351,16 @@ def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[d
         return store.catalog_reads.services_on_nodes(q.node_meta_filters)
     result = store.catalog_reads.services()
     return QueryResult(result.index, iter(([result.value],)), result.topics)
+
+
+def _request_all_instances(q: r.DCSpecificRequest) -> tuple[methods.Method[Any, Any], r.ServiceDumpRequest]:
+    options = {name: getattr(q, name) for name in r.QueryOptions.__struct_fields__}
+    return methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(**options)
+
+
+async def _filter_services(q: r.DCSpecificRequest, reply: r.IndexedCheckServiceNodes) -> r.IndexedServices:
+    meta = {name: getattr(reply, name) for name in r.QueryMeta.__struct_fields__}
+    return r.IndexedServices(services=await list_matching_services(q.filter, q.node_meta_filters, reply.nodes), **meta)
 
 
 def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:

@@ -29,6 +29,8 @@ _KINDS_OF_1_8: Final = (
     "service-defaults", "proxy-defaults", "service-router", "service-splitter", "service-resolver", "ingress-gateway",
     "terminating-gateway",
 )  # fmt: skip
+_NO_FILTER: Final[Document] = {"Filter": ""}
+"""For methods that ignore the filter in Consul, but are translated to one that applies it."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
 
 
@@ -49,7 +51,7 @@ class _Call:
         method = self._known.get(name)
         if method is None:
             raise InvalidRequest(f"rpc: can't find method {name}")
-        reply = await self.dispatch(method, await asyncio.to_thread(forms.to_record, request, method.request_type))
+        reply = await self.dispatch(method, await asyncio.to_thread(_to_request, request, method.request_type))
         backlog = caller_backlog.get()
         shared = None if backlog is None else backlog.take_shared(reply)
         if shared is None:
@@ -59,6 +61,11 @@ class _Call:
         document = await asyncio.to_thread(msgspec.msgpack.decode, await shared.compute_once("consul", convert, len))
         meta = QueryMeta(**{name: getattr(reply, name) for name in QueryMeta.__struct_fields__})
         return {**document, "ResultsFilteredByACLs": False, **_to_go(meta)}
+
+
+def _to_request(document: Document, request_type: type) -> Any:
+    forms.refuse_unsupported(document, request_type)
+    return forms.to_record(document, request_type)
 
 
 def _to_go(reply: object) -> Any:
@@ -96,6 +103,7 @@ async def _apply_entry(call: _Call) -> Any:
 
 async def _delete_entry(call: _Call) -> Document:
     request = await _read_entry_change(call)
+    forms.refuse_unsupported(request["Entry"], Empty)
     operation = "delete-cas" if request.get("Op") == "delete-cas" else "delete"
     return {"Deleted": await call.execute("ConfigEntry.Apply", {**request, "Op": operation, "Entry": None})}
 
@@ -121,7 +129,7 @@ class _ListAllRequest(msgspec.Struct, rename="pascal"):
 
 async def _list_all_entries(call: _Call) -> bytes:
     """Return the entries of the requested kinds. Consul 1.8 names none, and fails on those that it does not know."""
-    request = await call.read(_ListAllRequest)
+    request = await call.read(_ListAllRequest) | _NO_FILTER
     kinds = set(request.get("Kinds") or _KINDS_OF_1_8)
     reply = await call.execute("ConfigEntry.List", {**request, "Kind": ""})
     entries = [entry for entry in reply.pop("Entries") if entry["Kind"] in kinds - {"service-intentions"}]
@@ -181,9 +189,10 @@ async def _get_intention(call: _Call) -> Any:
     exact = request.get("Exact")
     if exact is None:
         return await call.execute("Intention.Get", request)
+    forms.refuse_unsupported(exact, Empty)
     wanted = {name: exact.get(name, "") for name in ("SourceName", "DestinationName", "SourcePeer", "SourceSamenessGroup")}
     wanted |= {name: exact.get(name, "default") for name in ("SourceNS", "DestinationNS")}
-    reply = await call.execute("Intention.List", request)
+    reply = await call.execute("Intention.List", request | _NO_FILTER)
     for intention in reply["Intentions"]:
         if all(intention.get(name, "") == value for name, value in wanted.items()):
             return {**reply, "Intentions": [intention], "ResultsFilteredByACLs": False}
@@ -213,12 +222,12 @@ async def _match_intentions(call: _Call) -> Any:
 
 
 async def _list_service_names(call: _Call) -> Document:
-    reply = await _convert("Catalog.ListServices", call)
+    reply = await call.execute("Catalog.ListServices", await call.read() | _NO_FILTER)
     return {**reply, "Services": [{"Name": name} for name in reply["Services"]]}
 
 
 async def _dump_gateway_services(call: _Call) -> Document:
-    request = await call.read()
+    request = await call.read() | _NO_FILTER
     reply = await call.execute("Catalog.GatewayServices", request)
     dump = []
     for linked in reply.pop("Services"):
@@ -248,7 +257,7 @@ async def _read_usage(own_datacenter: str, call: _Call) -> Document:
 
 
 async def _read_expanded_token(own_datacenter: str, access: AccessOptions, node_name: str, call: _Call) -> Any:
-    request = forms.to_record(await call.read(), a.TokenReadRequest)
+    request = _to_request(await call.read(), a.TokenReadRequest)
     reply: Any = await call.dispatch(methods.ACL_TOKEN_READ, request)
     if reply.token is None:
         return reply

@@ -1,6 +1,6 @@
 """Dispatch of RPC methods on a server: decides where a request is executed, and how recent the data of a read must be.
 
-Path of a request:
+Path of a request, after `selection` has taken its filter and its origin out of it:
 
 1. A request for a different datacenter is forwarded there.
 2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
@@ -47,6 +47,7 @@ from discovery.telemetry import Metrics
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
+from .selection import has_selection, read_selected
 from .shared_results import Reading, SharedQuery, SharedResults
 from .store_reads import LongRead, LongReadLimit, StoreRead
 
@@ -154,6 +155,19 @@ class Dispatcher:
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a request where it belongs. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
+        if has_selection(request, self._datacenter):
+            await self._load_method(method)
+            read = self.endpoints[method].read if method in self.endpoints else None
+            if read is not None and read.selection is not None:
+                return await read_selected(
+                    self.call_watched,
+                    method,
+                    request,
+                    selection=read.selection,
+                    field=read.field,
+                    datacenter=self._datacenter,
+                    coordinates=self._store.coordinates,
+                )
         datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self._datacenter:
             if method.servers_only:
@@ -232,7 +246,12 @@ class Dispatcher:
         read = None if endpoint is None else endpoint.read
         if read is None or self._guard is not None or request.datacenter not in ("", self._datacenter):
             return None
-        if request.min_query_index or request.require_consistent or replica.is_applying:
+        if (
+            request.min_query_index
+            or request.require_consistent
+            or replica.is_applying
+            or has_selection(request, self._datacenter)
+        ):
             return None
         if read.long is not None and read.long.is_long(self._store, request):
             return None

@@ -15,6 +15,8 @@ from discovery.state.tables import Steps
 from discovery.tasks import client_address
 from discovery.transport.rpc.backlog import caller_backlog
 
+from .selection import Selection
+
 _MAX_READS: Final = 4
 """All reads share one processor, so more of them would only need more memory."""
 _MAX_READS_PER_CLIENT: Final = 2
@@ -45,12 +47,13 @@ def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:
 class StoreRead(msgspec.Struct, frozen=True):
     """Read method. `query` runs on the store, and its result is the field `field` of the reply.
 
-    `long` replaces `query` for long lists.
+    `long` replaces `query` for long lists. Without `selection`, the method ignores the filter and the origin of a request.
     """
 
     field: str
     query: Callable[[StateStore, Any], QueryResult[Any]] = _no_short_read
     long: LongRead | None = None
+    selection: Selection | None = None
 
 
 class LongReadLimit:

@@ -20,7 +20,7 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
 from discovery.transport.tls import Tls
-from discovery.wire import bounded_decode, go_msgpack, msgpack_rpc, yamux
+from discovery.wire import bounded_decode, consul_forms, go_msgpack, msgpack_rpc, yamux
 
 from .backlog import Backlog, caller_backlog
 from .buffers import RpcBuffers
@@ -233,10 +233,16 @@ class RpcServer:
 
     async def _decode_request(self, body: bytes, method: Method[Any, Any]) -> Any:
         if bounded_decode.is_simple(body):
-            return go_msgpack.decode(body, method.request_type)
-        limits = bounded_decode.BULK_REQUEST if method.bulk else bounded_decode.REQUEST
-        async with self._decoding:
-            return await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type, limits))
+            request = go_msgpack.decode(body, method.request_type)
+        else:
+            limits = bounded_decode.BULK_REQUEST if method.bulk else bounded_decode.REQUEST
+            async with self._decoding:
+                request = await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type, limits))
+        # Only our agents call bulk methods, whose requests are too long to be decoded at once.
+        if not method.bulk and consul_forms.may_be_unsupported(body):
+            async with self._decoding:
+                await asyncio.to_thread(lambda: consul_forms.refuse_unsupported(go_msgpack.unpack(body), method.request_type))
+        return request
 
     def _describe_unknown(self, name: str) -> str:
         """Return the error text of Go's `net/rpc` for an unknown method."""

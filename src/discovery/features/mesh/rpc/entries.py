@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import INTENTION, SERVICE
@@ -19,8 +20,9 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
-from discovery.model.duration import Duration
+from discovery.model.duration import Duration, decode_duration
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.filters.evaluation import compile_filter
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.query import QueryResult
@@ -28,11 +30,13 @@ from discovery.model.requests import DCSpecificRequest
 from discovery.model.service_rules import format_errors
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
+from discovery.server.execution.selection import Selection, filter_rows
 from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
-from discovery.tasks import load_module
+from discovery.tasks import in_batches, load_module
 from discovery.telemetry import fields
+from discovery.transport.filtering import load_parser
 
 from . import access
 
@@ -70,6 +74,7 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
         "entries",
         lambda s, q: s.feature(MeshState).list_entries(q.kind),
         rule=Rule(filter=access.filter_entries),
+        selection=Selection(_filter_entries),
     )
     server.add_read(
         schema.DISCOVERY_CHAIN_GET,
@@ -83,6 +88,7 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
         "intentions",
         lambda s, q: s.feature(MeshState).intentions.list_all(),
         rule=Rule(filter=keep("intentions", access.sees_intention, INTENTION)),
+        selection=Selection(filter_rows("intentions", schema.Intention)),
     )
     server.add_endpoint(schema.INTENTION_GET, partial(_get, server), rule=Rule(filter=access.filter_intention), allow_stale=True)
     server.add_endpoint(
@@ -180,6 +186,18 @@ def _normalize_named_intention(normalize: _Normalize, intention: schema.Intentio
 
 
 # --- Reads ---
+
+
+async def _filter_entries(request: r.ConfigEntryQuery, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+    entry_type = (await load_module("discovery.features.mesh.entries.kinds")).KINDS.get(request.kind)
+    if entry_type is None:
+        raise InvalidRequest(f"filtering not supported for config entry kind={request.kind}")
+    await load_parser()
+    matches = compile_filter(request.filter, entry_type)
+    to_record = partial(msgspec.convert, type=entry_type, dec_hook=decode_duration)
+    return replace(
+        reply, entries=[each async for batch in in_batches(reply.entries) for each in batch if matches(to_record(each))]
+    )
 
 
 def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResult[Chain]:

@@ -1,0 +1,113 @@
+"""Filter and order that a read request names. Consul's agents leave both to the servers; ours apply them themselves.
+
+The first server that receives the request applies them to the reply for the plain request. So an expression sees only what the
+token may read, queries with different expressions share one read, and the leader or the other datacenter may have a release
+that ignores them. Only the order of a reply from another datacenter is left to that one, which has the coordinates.
+
+Source: the RPC endpoints of Consul. Its other methods ignore `Filter` and `Source`, although its agents send them.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.model.delegate import WatchedReply
+from discovery.model.distance import measure_from
+from discovery.model.errors import InvalidRequest
+from discovery.model.methods import Method
+from discovery.model.records import CRITICAL, PASSING, CheckServiceNode
+from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
+from discovery.state.coordinate import Coordinates
+from discovery.tasks import in_batches, release_in_steps, sort_in_steps
+from discovery.transport.filtering import apply_filter
+
+_NO_FILTER: Final = {"filter": "", "health_filter_type": 0}
+_HEALTH_FILTERS: Final = {1: f"not Checks.Status == {CRITICAL}", 2: f"not Checks.Status != {PASSING}"}
+"""Expression for each value of `ServiceSpecificRequest.health_filter_type`."""
+
+
+class Selection(msgspec.Struct, frozen=True):
+    """Way in which a method applies the filter and the origin of a request.
+
+    `filter` takes the request and the plain reply, and returns the reply. `node_of` returns the node of a row, if the method
+    sorts by distance. `find_source` returns the method and the request whose reply `filter` takes, if the own one lacks the data.
+    """
+
+    filter: Callable[[Any, Any], Awaitable[Any]]
+    node_of: Callable[[Any], str] | None = None
+    find_source: Callable[[Any], tuple[Method[Any, Any], Any]] | None = None
+
+
+def filter_rows(field: str, row_type: type) -> Callable[[Any, Any], Awaitable[Any]]:
+    """Return `Selection.filter` for a reply with a list. The fields of `row_type` are the selectors."""
+
+    async def filter_reply(request: QueryOptions, reply: Any) -> Any:
+        return replace(reply, **{field: await apply_filter(request.filter, row_type, getattr(reply, field))})
+
+    return filter_reply
+
+
+async def filter_instances(request: Any, reply: IndexedCheckServiceNodes) -> IndexedCheckServiceNodes:
+    """Implement `Selection.filter` for instances with their checks. Raises `InvalidRequest`."""
+    nodes = await apply_filter(request.filter, CheckServiceNode, reply.nodes)
+    if kind := request.health_filter_type:
+        if kind not in _HEALTH_FILTERS:
+            raise InvalidRequest(f"unknown HealthFilterType {kind}, expected 0, 1 or 2")
+        nodes = await apply_filter(_HEALTH_FILTERS[kind], CheckServiceNode, nodes)
+    return replace(reply, nodes=nodes)
+
+
+def has_selection(request: object, datacenter: str) -> bool:
+    """Return whether a request has a filter, or an origin by which a server of `datacenter` sorts."""
+    return isinstance(request, QueryOptions) and bool(_has_filter(request) or _find_origin(request, datacenter))
+
+
+def _has_filter(request: QueryOptions) -> bool:
+    return bool(request.filter or getattr(request, "health_filter_type", 0))
+
+
+def _find_origin(request: QueryOptions, datacenter: str) -> str:
+    if not isinstance(request, SourcedQuery) or not request.source.node:
+        return ""
+    return request.source.node if {request.datacenter, request.source.datacenter} <= {"", datacenter} else ""
+
+
+async def read_selected(
+    call: Callable[[Method[Any, Any], Any], Awaitable[WatchedReply[Any]]],
+    method: Method[Any, Any],
+    request: Any,
+    *,
+    selection: Selection,
+    field: str,
+    datacenter: str,
+    coordinates: Coordinates,
+) -> WatchedReply[Any]:
+    """Execute the plain request by `call`, then filter and sort `field` of its reply. Raises `DiscoveryError`."""
+    origin, has_filter = _find_origin(request, datacenter), _has_filter(request)
+    plain = replace(request, source=QuerySource()) if origin else request
+    if has_filter:
+        plain = replace(plain, **{name: empty for name, empty in _NO_FILTER.items() if hasattr(plain, name)})
+        if selection.find_source is not None:
+            method, plain = selection.find_source(plain)
+        if request.min_query_index:
+            # An invalid expression must fail before the wait.
+            await selection.filter(request, method.reply_type())
+    watched = await call(method, plain)
+    reply = await selection.filter(request, watched.reply) if has_filter else watched.reply
+    if selection.node_of is not None and origin and coordinates.list_for_node(origin).value:
+        reply = replace(reply, **{field: await _sort(getattr(reply, field), selection.node_of, origin, coordinates)})
+    if reply is watched.reply:
+        return watched
+    await release_in_steps(watched.reply, keep=reply)
+    # The encodings of the plain result do not fit this reply, and its watch does not cover the coordinates.
+    return WatchedReply(reply)
+
+
+async def _sort(rows: list[Any], node_of: Callable[[Any], str], origin: str, coordinates: Coordinates) -> list[Any]:
+    known = list(coordinates.list_for_node(origin).value)
+    async for batch in in_batches(rows):
+        known += [each for row in batch for each in coordinates.list_for_node(node_of(row)).value]
+    distance_to = measure_from(origin, known)
+    return rows if distance_to is None else await sort_in_steps(rows, lambda row: distance_to(node_of(row)))
