@@ -272,6 +272,8 @@ def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextl
         for run in runs:
             run.finish()
 
+    assert not any("may be LOST" in run.log() for run in runs)
+    assert any("etcd does not store renewals" in run.log() for run in runs)
     assert cluster.read_history(compacted, last) == history
     newest = max(revisions.values())
     assert [each.kv.mod_revision for each in cluster.read_history(last, newest, members[1])] == [*range(last, newest + 1)]
@@ -396,3 +398,49 @@ def test_server_with_addresses_of_its_own_serves_only_after_the_stop(tmp_path: P
     cluster.members[0].kill()
     runs[0].finish()
     assert cluster.wait_for("Range", new, key=b"a").kvs[0].mod_revision == revision
+    assert "just before etcd's stop may be LOST" in runs[0].log()
+
+
+def test_changes_that_only_other_members_have_stored_undo_the_migration(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    cluster = Cluster(tmp_path, stack)
+    members = cluster.start_members(3)
+    enable_authentication(cluster)
+    runs = cluster.create_runs("-user=root:secret", "-yes")
+    start_runs(stack, runs)
+    wait_for_output(runs, "NOW STOP etcd")
+    (position,) = (number for number, run in enumerate(runs) if "NOW STOP etcd" in run.log())
+    coordinator, own = runs[position], members[position]
+    others = [member for member in members if member is not own]
+    # The coordinator sees the changes neither through etcd's API nor in the files of its own member.
+    coordinator.signal(signal.SIGSTOP)
+    own.kill()
+    cluster.wait_for("RoleAdd", others[0], name="late")
+    with cluster.connect(others[0]) as client:
+        client.call("RoleGrantPermission", name="late", perm={"key": b"a"})
+        client.call("RoleRevokePermission", role="late", key=b"a")
+        client.call("UserAdd", name="late", password="secret")
+        client.call("UserChangePassword", name="late", password="other")
+        client.call("UserGrantRole", user="late", role="late")
+        client.call("UserRevokeRole", name="late", role="late")
+        client.call("RoleDelete", role="late")
+        client.call("UserDelete", name="app")
+        client.call("Alarm", action="DEACTIVATE", memberID=1, alarm="NOSPACE")
+        client.call("MemberAdd", peerURLs=["http://127.0.0.1:1"], isLearner=True)
+        client.call("AuthDisable")
+        client.metadata.clear()
+        client.call("AuthEnable")
+    for member in others:
+        member.kill()
+    coordinator.signal(signal.SIGCONT)
+    until(lambda: re.search("NOW START etcd|as process", coordinator.log()), "the coordinator's decision", 60)
+    assert "NOW START etcd" in coordinator.log()
+    for member in members:
+        cluster.start(member)
+    for run in runs:
+        run.finish(1)
+    assert (
+        f"{others[0].name}: alarm disarm, auth disable, auth enable, change of members, role add, role delete, "
+        "role grant-permission, role revoke-permission, user add, user delete, user grant-role, user passwd, user revoke-role"
+    ) in coordinator.log()
+    assert cluster.wait_for("UserList").users == ["late", "root"]
+    cluster.wait_for("Put", key=b"accepted")

@@ -14,7 +14,7 @@ from discovery.wire.protobuf import InvalidMessage
 
 from .bbolt import BoltFile, DamagedFile
 from .database import Database, Member, read_members
-from .wal import read_positions
+from .wal import list_late_changes, read_positions
 
 _FIRST_TERM: Final = 1
 """Term of the entries that create a cluster. An etcd that accepts writes has a later one."""
@@ -71,6 +71,11 @@ class EtcdFolder:
             return []
         with self.database.open("rb") as file:
             return read_members(BoltFile(file))
+
+    def list_late_changes(self, index: int) -> list[str] | None:
+        """Return the result of `wal.list_late_changes`, or None if there is no log. Raises `InvalidMessage`."""
+        files = sorted(self._wal_dirs[-1].glob("*.wal"))
+        return list_late_changes(files, index) if files else None
 
     def _is_unexpected(self) -> bool:
         if self.is_claimed:

@@ -91,6 +91,10 @@ class EtcdClient:
         """Return the newest revision of the cluster. The member of this connection has applied it afterwards."""
         return self.call(m.RangeRequest(key=NO_END, count_only=True), m.RangeResponse).header.revision
 
+    def read_applied_index(self) -> int:
+        """Return an index of etcd's log. Later calls that need a quorum see the effect of all entries up to it."""
+        return self.call(m.StatusRequest(), m.StatusResponse).raftAppliedIndex
+
     def read_auth_state(self) -> tuple[bool, int]:
         """Return whether authentication is on, and the auth revision. One of them changes with every user and role."""
         status = self.call(m.AuthStatusRequest(), m.AuthStatusResponse)

@@ -30,6 +30,9 @@ class LeaseTimes:
         self._leases: dict[int, _Lease] = {}
         """By id, in the order in which they are read again."""
 
+    def __len__(self) -> int:
+        return len(self._leases)
+
     def read_all(self, etcd: EtcdClient) -> None:
         readings = sorted(etcd.read_leases(etcd.list_leases()), key=lambda reading: reading.TTL)
         self._leases = {reading.ID: _Lease(reading, reading.TTL) for reading in readings}

@@ -2,6 +2,9 @@
 
 The alarm CORRUPT ends etcd's writes. It is an entry of etcd's log, so every member refuses all later changes of keys and leases,
 including expiries, whichever member leads and also after a restart. Reads, watches and keep-alives continue until the stop.
+
+So do changes of users, roles and members. The coordinator looks for them while etcd responds. After the stop, each run reads the
+rest of its member's write-ahead log, because a change may have reached any majority.
 """
 
 import threading
@@ -12,11 +15,13 @@ from typing import Final
 
 from discovery.cli.client import RequestError
 from discovery.cli.errors import CommandError
+from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.features.etcd.state.operations import CORRUPT
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.old_servers import OldServer, ServerControl
 from discovery.features.migration.takeover.polling import TIMEOUT_SECONDS, is_closed, wait_until
 from discovery.features.migration.takeover.report import print_detail, print_step
+from discovery.wire.protobuf import InvalidMessage
 
 from .client import EtcdClient
 from .copy import Copy
@@ -26,6 +31,8 @@ from .plan import Plan, read_members
 _CHECK_SECONDS: Final = 0.1
 _SHORT_COPY_SECONDS: Final = 0.5
 _MAX_ROUNDS: Final = 20
+_NO_LOG: Final = "no log"
+"""Report of a run that does not have the files of a member."""
 
 
 class EtcdSource:
@@ -48,6 +55,8 @@ class EtcdSource:
         self._has_run_stop_command = False
         self._may_have_alarm = False
         self._violation: CommandError | None = None
+        self._checked_index = 0
+        """Index of etcd's log up to which the copy is known to have all changes."""
 
     def start_server(self) -> None:
         self._server.start()
@@ -92,12 +101,17 @@ class EtcdSource:
         channel.require_all_servers()
         print_step(5, "Stop etcd and switch the clients")
         self._stop_members(channel)
-        channel.require_all_servers()
+        self._check_logs(channel)
         copy.start_leases()
+        if copy.leases:
+            print_detail(
+                "Each lease keeps the remaining time that was last read. etcd does not store renewals, so one from its last "
+                "moments may be missing."
+            )
 
     def _check_final_state(self, etcd: EtcdClient) -> None:
         """Read what the alarm does not prevent. Raises `CommandError` if the copy lacks a change, and `RequestError`."""
-        copy = self._copy
+        copy, index = self._copy, etcd.read_applied_index()
         if CORRUPT not in {alarm.alarm for alarm in etcd.list_alarms()} or etcd.read_revision() != copy.revision:
             raise CommandError("another program has cleared etcd's alarm: stop it, and run the command again")
         copy.leases.update(etcd)
@@ -105,6 +119,29 @@ class EtcdSource:
             raise CommandError("etcd's users or roles have changed after the final copy: run the command again")
         if read_members(etcd.list_members()) != self._plan.members:
             raise CommandError("etcd's members have changed: run the command again when they are stable")
+        self._checked_index = max(self._checked_index, index)
+
+    def _check_logs(self, channel: DecisionChannel) -> None:
+        """Raise `CommandError` if the log of a stopped member has a change that came after the last check."""
+        reports = channel.collect_reports(str(self._checked_index), self._read_own_log)
+        if problems := [f"{name}: {text}" for name, text in sorted(reports.items()) if text not in ("", _NO_LOG)]:
+            raise CommandError(
+                f"the copy may lack a change that etcd made just before its stop ({'; '.join(problems)}): run the command again"
+            )
+        if unread := sorted(name for name, text in reports.items() if text):
+            print_detail(
+                f"WARNING: etcd's write-ahead log is not in the data directory of {', '.join(unread)}. A change of users, roles, "
+                "passwords or authentication just before etcd's stop may be LOST. If there was one, repeat it."
+            )
+
+    def _read_own_log(self, index: str) -> str:
+        """Return what this run's member has stored after a log index: a description of changes, an empty text, or `_NO_LOG`."""
+        options = self._plan.options
+        try:
+            changes = EtcdFolder(options.data_dir, options.etcd.wal_dir).list_late_changes(int(index))
+        except (InvalidMessage, OSError) as error:
+            return f"its write-ahead log cannot be read: {error}"
+        return _NO_LOG if changes is None or self._plan.replaced is None else ", ".join(changes)
 
     def _stop_members(self, channel: DecisionChannel) -> None:
         """Stop all at once, because many clients know only one member."""
@@ -125,7 +162,7 @@ class EtcdSource:
 
     def _request_stop(self, members: Sequence[OldServer]) -> None:
         self._has_run_stop_command = bool(self._control.stop_command)
-        self._control.request_stop(members, "Clients cannot write until then. After that, the migration can no longer be undone.")
+        self._control.request_stop(members, "Clients cannot write until then. After that, Ctrl-C no longer undoes the migration.")
 
     def _keep_checking(self, channel: DecisionChannel, has_stopped: threading.Event) -> None:
         """Check for as long as etcd responds. This has its own thread, because calls hang when the quorum is lost."""
@@ -140,13 +177,16 @@ class EtcdSource:
 
     def follow(self, channel: DecisionChannel) -> Decision:
         decision = channel.receive()
-        if decision is not Decision.STOP:
-            return decision
-        if not self._stops_locally:
-            print_detail("The coordinator has a -stop-command for its own member only. NOW STOP etcd on this machine.")
-        else:
-            self._request_stop(self._own_members)
-        return channel.receive(after=Decision.STOP)
+        if decision is Decision.STOP:
+            if not self._stops_locally:
+                print_detail("The coordinator has a -stop-command for its own member only. NOW STOP etcd on this machine.")
+            else:
+                self._request_stop(self._own_members)
+            decision = channel.receive(after=Decision.STOP)
+        if decision is Decision.REPORT:
+            channel.report(self._read_own_log)
+            decision = channel.receive(after=Decision.REPORT)
+        return decision
 
     def undo(self, *, is_coordinator: bool) -> None:
         if is_coordinator or self._starts_locally:

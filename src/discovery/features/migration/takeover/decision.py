@@ -1,8 +1,9 @@
 """Agreement between the runs of the command, through keys in the new cluster."""
 
+import base64
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import partial
 from typing import Final
@@ -16,6 +17,8 @@ from .polling import is_closed
 _PREFIX: Final = "/v1/kv/_discovery-migration/"
 _DECISION: Final = f"{_PREFIX}decision"
 _CONFIRMATIONS: Final = f"{_PREFIX}confirmed/"
+_QUESTION: Final = f"{_PREFIX}question"
+_REPORTS: Final = f"{_PREFIX}reports/"
 
 
 class Decision(StrEnum):
@@ -23,6 +26,8 @@ class Decision(StrEnum):
 
     STOP = "stop"
     """Each run stops the old server on its machine. One of the other decisions follows."""
+    REPORT = "report"
+    """All old servers have stopped, and each run reports on the files of its own. `SWITCH` or `UNDO` follows."""
     SWITCH = "switch"
     UNDO = "undo"
 
@@ -59,6 +64,34 @@ class DecisionChannel:
     def _read(self) -> str:
         return self._server.client.get(_DECISION, {"raw": True, "stale": True}).body.decode()
 
+    def collect_reports(self, question: str, create_report: Callable[[str], str]) -> dict[str, str]:
+        """Let all runs call `report`, and return their results by the names of their servers. Only for the coordinator."""
+        client, reports = self._server.client, dict[str, str]()
+
+        def has_all() -> bool:
+            self.require_all_servers()
+            for row in client.get(_REPORTS, {"recurse": True}).json():
+                reports[row["Key"].rpartition("/reports/")[2]] = base64.b64decode(row["Value"] or "").decode()
+            return len(reports) >= len(self._peers)
+
+        self._server.wait_until(partial(client.put, _QUESTION, question.encode()), "a leader")
+        self.publish(Decision.REPORT)
+        self.report(create_report)
+        self._server.wait_until(has_all, "the command on the other new servers")
+        return reports
+
+    def report(self, create_report: Callable[[str], str]) -> None:
+        """Store the result of `create_report` for the coordinator's question. Call this after the decision `REPORT`."""
+        client, questions = self._server.client, list[bytes]()
+
+        def read_question() -> bool:
+            questions.append(client.get(_QUESTION, {"raw": True, "stale": True}).body)
+            return True
+
+        self._server.wait_until(read_question, "the coordinator")
+        text = create_report(questions[0].decode()).encode()
+        self._server.wait_until(lambda: self._read() != Decision.REPORT or client.put(_REPORTS + self._name, text), "a leader")
+
     def confirm(self) -> None:
         """Return when all runs know the decision. Only then may a server stop, because the keys need a quorum."""
         # The other runs may see the confirmation and stop their servers before this request has its response.
@@ -74,7 +107,7 @@ class DecisionChannel:
         if any(map(is_closed, self._peers)):
             return True
         keys = self._server.client.get(_PREFIX, {"keys": True, "stale": True}, accept=(200, 404))
-        return keys.status == 404 or len(keys.json()) > len(self._peers)
+        return keys.status == 404 or sum(f"/v1/kv/{key}".startswith(_CONFIRMATIONS) for key in keys.json()) >= len(self._peers)
 
     def clear(self) -> None:
         """Delete the keys. Call this after `confirm`."""
