@@ -4,14 +4,19 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from discovery.features.etcd.schema import ETCD_WRITE, EtcdWriteRequest
 from discovery.features.etcd.state import operations as o
+from discovery.features.ranges.process.calls import bind_method
+from discovery.model.methods import KVS_GET
+from discovery.model.requests import KeyRequest
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.client import RpcError, RpcPool
+from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
 from tests.features.etcd.helpers import etcdctl
 from tests.features.etcd.test_configuration_file import Member, run_members
@@ -112,3 +117,35 @@ def test_new_server_needs_member_add(members: list[Member], tmp_path: Path) -> N
         until(lambda: any("etcdctl member add" in member.log() for member in members), "the refusal", 60)
         until(lambda: f"{joining.address}:2380" in members[1].http("GET", "/v1/status/peers"), "the announced member", 60)
         assert f"{intruder.address}:8300" not in members[1].http("GET", "/v1/status/peers")
+
+
+def test_client_agent_cannot_remove_members(members: list[Member], tmp_path: Path) -> None:
+    with run_agent(tmp_path, "remover", f"-retry-join={members[0].address}") as intruder:
+        for member in members:
+            status, _, text = intruder.status_of("DELETE", f"/v1/operator/raft/peer?address={member.address}:2380")
+            assert (status, b"cluster id" in text) == (403, True)
+    assert any("refusing call without the cluster id" in member.log() for member in members)
+
+
+async def test_range_processes_serve_only_servers(members: list[Member]) -> None:
+    def find_range() -> Any:
+        ranges = members[1].http("GET", "/v1/operator/range/list")["Ranges"]
+        if not ranges:
+            members[1].http("POST", "/v1/operator/range/prefix/ranged/", {})
+        return next((each for each in ranges if each["Healthy"] and each["Replicas"]), None)
+
+    row = until(find_range, "the range", 120)
+    for member in members[1:]:
+        until(partial(member.put, "ranged/a", b"value"), "a write", 60)
+    pool, refusals = RpcPool(Dialer(None, bind_address=members[1].address)), []
+    try:
+        for member in members:
+            # The first range of a server runs in its first process.
+            with pytest.raises((RpcError, NoReply)) as failure:
+                await pool.call(f"{member.address}:2380/0", bind_method(KVS_GET, row["ID"]), KeyRequest(key="ranged/a"))
+            # A server may not have started its replica yet.
+            if failure.type is RpcError:
+                refusals.append("cluster id" in str(failure.value))
+    finally:
+        await pool.close()
+    assert set(refusals) == {True}

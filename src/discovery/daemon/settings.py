@@ -163,8 +163,8 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         advertise_address=options.advertise_addr,
         port=options.ports.server,
         advertise_port=options.etcd.advertise_peer_port,
-        # With mutual TLS, a forged address gets no connection.
-        requires_address_proofs=options.etcd.require_member_add and not options.tls.internal_rpc.verify_incoming,
+        # Also with mutual TLS, because etcd's clients often have certificates of the same authority.
+        requires_address_proofs=options.etcd.require_member_add,
         bootstrap_expect=options.bootstrap_expect,
         raft=raft_options(options),
         snapshots=snapshot_policy(options),

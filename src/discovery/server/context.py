@@ -30,6 +30,7 @@ from discovery.transport.listener import ChildProcesses
 from discovery.transport.tls import Tls
 
 from .access.call import Rule
+from .access.port import PENDING_ID, Restriction
 from .access.resolver import ServerIdentityResolver
 from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import Datacenters
@@ -46,7 +47,10 @@ T = TypeVar("T")
 
 
 class Protection(Protocol):
-    """Rules of a feature whose data must not be reachable through snapshots, or by joining as a server."""
+    """Rules of a feature whose data must not be reachable through the server port or snapshots, or by joining as a server."""
+
+    def find_restriction(self) -> Restriction | None:
+        """Return the rule for callers of the server port, or None if they need no cluster id."""
 
     def check_snapshot(self, token: str) -> None:
         """Check a snapshot request that arrived at the server port. Raises `DiscoveryError`."""
@@ -191,6 +195,17 @@ class ServerContext(GroupContext):
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
     """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""
+
+    def find_restriction(self) -> Restriction | None:
+        """Return the rule for callers of the server port, or None if they need no cluster id. At most one feature has one."""
+        for protection in self.protections:
+            if restriction := protection.find_restriction():
+                return restriction
+        return None
+
+    def get_presented_id(self) -> str:
+        """Return what this server presents to the others as its cluster id. Empty if none of them can require it."""
+        return (self.replica.configuration.cluster_id or PENDING_ID) if self.protections else ""
 
     def find_other_servers(self) -> list[ServerMember]:
         """Return the other live servers of the datacenter."""

@@ -15,7 +15,7 @@ from discovery.model import methods
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address, ServerId, join_host_port
+from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
@@ -37,6 +37,7 @@ from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
 from .access.guard import Guard, refuse_caller
+from .access.port import PortGate, Restriction
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
@@ -132,7 +133,9 @@ class Server:
         self._tasks = BackgroundTasks()
         # Other servers recognize this one by the source address of its connections. Consul chooses the same one.
         is_any_address = ip_address(options.bind_address).is_unspecified
-        self._dialer = Dialer(tls, bind_address="" if is_any_address else options.bind_address)
+        self._dialer = Dialer(
+            tls, bind_address="" if is_any_address else options.bind_address, choose_cluster_id=self._choose_cluster_id
+        )
         self._pool = RpcPool(self._dialer)
         self._leader_link = LeaderForwarder(self._pool, datacenter=options.datacenter)
 
@@ -187,6 +190,8 @@ class Server:
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
         self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
+        self._gate = PortGate(self.context.find_restriction, lambda: self.replica.configuration.cluster_id, log)
+        self._restriction: Restriction | None = None
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, self.raft_node.addresses.is_known_host)
@@ -271,7 +276,7 @@ class Server:
             new_servers=NewServers(self._ping, self._tasks),
             may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
             is_trusted=self._proofs.is_trusted,
-            keeps_dead_servers=lambda: self.autopilot.hooks.keeps_dead_servers(),
+            keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
             metrics=self._metrics,
             log=self._log,
@@ -287,6 +292,20 @@ class Server:
             metrics=self._metrics,
             log=self._log,
         )
+
+    def _keeps_server(self, status: int) -> bool:
+        """Return whether a server stays in the Raft configuration although gossip reports it as left or has forgotten it."""
+        # Gossip needs no cluster id, so it must not do what the port refuses.
+        is_port_open = self.context.find_restriction() is None
+        return not is_port_open or (status == FAILED and self.autopilot.hooks.keeps_dead_servers())
+
+    def _choose_cluster_id(self, address: str) -> str:
+        """Return the cluster id for a call. Only the servers that get it through Raft may see it, not all that gossip lists."""
+        if not (presented := self.context.get_presented_id()):
+            return ""
+        replica, server = self.replica, Address(split_child_address(address)[0])
+        is_peer = server == replica.leader_address or server in map(self.raft_node.addresses.find, replica.configuration.ids())
+        return presented if is_peer else ""
 
     def _is_called_by_server(self) -> bool:
         return is_called_by_server(self._tls, self.raft_node.addresses.is_known_host)
@@ -423,6 +442,7 @@ class Server:
             translations=translations,
             streams={SUBSCRIBE: subscriptions.send_updates, HEARTBEAT: subscriptions.send_heartbeats},
             is_server=self.raft_node.addresses.is_known_host,
+            admit=self._admit_call,
         )
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
@@ -441,6 +461,7 @@ class Server:
             max_per_client=self._options.limits.rpc_max_conns_per_client,
             is_server=self.raft_node.addresses.is_known_host,
             child_processes=self.context.child_processes,
+            check_type=self._gate.check_connection,
         )
 
     @cached_property
@@ -453,6 +474,10 @@ class Server:
         self._lock_delays.update()
         self._announce_cluster_id()
         self._features.notice_changes()
+        previous, self._restriction = self._restriction, self.context.find_restriction()
+        if self._restriction not in (None, previous):
+            self._grpc.shut_down()
+            self._rpc.disconnect_waiting(self._gate.is_cluster_id)
         for callback in self.context.on_applied:
             callback()
 
@@ -584,8 +609,12 @@ class Server:
             token = await protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
         return token
 
-    async def _check_snapshot(self, token: str) -> None:
+    async def _admit_call(self, name: str, cluster_id: str) -> None:
         await self._features.load_used()
+        self._gate.check_call(name, cluster_id)
+
+    async def _check_snapshot(self, token: str) -> None:
+        await self._admit_call("snapshot", token)
         for protection in self.context.protections:
             protection.check_snapshot(token)
 

@@ -5,6 +5,7 @@ import math
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -28,12 +29,20 @@ class Dialer:
     """Opens connections to the servers of one datacenter. `datacenter` is None for the local one.
 
     `bind_address` is the source address. If it is empty, the system chooses one. `timeout` is in seconds and includes the TLS
-    handshake. An address may name a child process of a server (`join_child_address`).
+    handshake. An address may name a child process of a server (`join_child_address`). `choose_cluster_id` returns the cluster
+    id that RPC calls present to an address, or an empty text.
     """
 
     def __init__(
-        self, tls: Tls | None = None, *, bind_address: str = "", timeout: float = 10.0, datacenter: str | None = None
+        self,
+        tls: Tls | None = None,
+        *,
+        bind_address: str = "",
+        timeout: float = 10.0,
+        datacenter: str | None = None,
+        choose_cluster_id: Callable[[str], str] = lambda _address: "",
     ) -> None:
+        self.choose_cluster_id = choose_cluster_id
         self._tls = tls
         self._bind_address = bind_address
         self._timeout = timeout

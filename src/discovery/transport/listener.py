@@ -81,6 +81,7 @@ class Listener:
     still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the protocol for clients
     without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never wait for others.
     Such a host may have `extra_per_server` more connections. Those that go to one of `child_processes` count only there.
+    `check_type` gets the type byte of each supported connection, and may raise `HandshakeRefused`.
     """
 
     def __init__(
@@ -95,7 +96,9 @@ class Listener:
         is_server: Callable[[str], bool] = lambda _host: False,
         extra_per_server: int = 0,
         child_processes: ChildProcesses | None = None,
+        check_type: Callable[[int], None] = lambda _type_byte: None,
     ) -> None:
+        self._check_type = check_type
         self._protocols = protocols
         self._tls = tls
         self._handshake_timeout = handshake_timeout
@@ -246,6 +249,7 @@ class Listener:
                     await _wait_until_readable(sock)
                 await self._wait_for_earlier_connections(timeout)
             if received[0] == TLS_INSECURE and self._accept_uncertified is not None:
+                self._check_type(TLS_INSECURE)
                 uncertified = self._tls.incoming_uncertified if self._tls else None
                 return await _attach(self._accept_uncertified, sock, uncertified or self._get_tls_context())
             create = None if received[0] == TLS else self._select_protocol(received[0], None)
@@ -309,6 +313,7 @@ class Listener:
         create = self._protocols.get(type_byte)
         if create is None:
             raise HandshakeRefused(f"unsupported connection type {type_byte:#04x} ({UNSUPPORTED.get(type_byte, 'unknown')})")
+        self._check_type(type_byte)
         return create
 
     def _on_closed(self, connection: Connection, client: str, slot: _Slot) -> None:

@@ -37,11 +37,15 @@ EMPTY_BODY: Final = b"\x80"
 
 
 class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Header of a request. The client chooses `seq`. `service_method` has the form `Service.Method`."""
+    """Header of a request. The client chooses `seq`. `service_method` has the form `Service.Method`.
+
+    Servers with etcd's API send `cluster_id` to each other. Consul and release 0.2.0 neither send nor read it.
+    """
 
     seq: int = msgspec.field(name="Seq")
     service_method: str = msgspec.field(name="ServiceMethod")
     format: int = msgspec.field(name="Format", default=1)
+    cluster_id: str = msgspec.field(name="ClusterID", default="")
 
 
 class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -84,7 +88,9 @@ _decode_request_header = go_msgpack.make_decoder(RequestHeader)
 _decode_reply_header = go_msgpack.make_decoder(ReplyHeader)
 
 
-def encode_request(seq: int, service_method: str, body: bytes) -> bytes:
+def encode_request(seq: int, service_method: str, body: bytes, cluster_id: str = "") -> bytes:
+    if cluster_id:
+        return go_msgpack.encode(RequestHeader(seq, service_method, cluster_id=cluster_id)) + body
     return b"".join((_REQUEST_PREFIX, _encode_unsigned(seq), _encode_method(service_method), body))
 
 

@@ -16,7 +16,7 @@ from discovery.__main__ import load_schema
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWriteRequest, GossipKey
 from discovery.features.etcd.state import operations as o
 from discovery.model import methods
-from discovery.model.requests import Empty, QueryOptions
+from discovery.model.requests import Empty, QueryOptions, RaftRemovePeerRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
@@ -89,7 +89,11 @@ async def attack_server_port(member: Agent, tls: Tls | None) -> None:
         reads = [method for method in load_schema().methods.values() if not method.write and _has_defaults(method.request_type)]
         calls = [pool.call(address, read, _create_request(read.request_type)) for read in reads]
         replies = await asyncio.gather(*calls, return_exceptions=True)
-        assert sum(isinstance(reply, msgspec.Struct) for reply in replies) > 20
+        answered = {read for read, reply in zip(reads, replies, strict=True) if "cluster id" not in str(reply)}
+        assert len(reads) > 20
+        assert answered <= {"Status.Ping", "Status.Leader", "Status.Peers", "Status.Bootstrap", "Etcd.GossipKey"}
+        with pytest.raises(RpcError, match="Permission denied"):
+            await pool.call(address, methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS, RaftRemovePeerRequest(address=address))
         assert SECRET not in repr(replies)
     finally:
         await pool.close()

@@ -73,6 +73,7 @@ class Reconciler:
 
     `members` returns the LAN pool. `has_contact` returns whether a server replies in Raft, and `address_of` the address at which
     it is reached, both by server id. `is_trusted` returns whether a server may move to the address of a member.
+    `keeps_server` returns whether a server with this gossip status stays in the Raft configuration when it is gone.
     `is_needed` returns whether another Raft group has no majority without a server.
     """
 
@@ -88,7 +89,7 @@ class Reconciler:
         new_servers: NewServers,
         may_join: Callable[[ServerMember], bool],
         is_trusted: Callable[[Member], bool],
-        keeps_dead_servers: Callable[[], bool],
+        keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
         metrics: Metrics,
         log: logging.Logger,
@@ -100,7 +101,7 @@ class Reconciler:
         self._new_servers = new_servers
         self._may_join = may_join
         self._is_trusted = is_trusted
-        self._keeps_dead_servers = keeps_dead_servers
+        self._keeps_server = keeps_server
         self._is_needed = is_needed
         self._replica = replica
         self._store = store
@@ -229,7 +230,7 @@ class Reconciler:
             request = r.DeregisterRequest(datacenter=self._datacenter, node=client.name, service_id=CONSUL_SERVICE)
             await propose(self._replica, c.Deregister(request))
         for server in former:
-            if not self._keeps_dead_servers() and not self._is_needed(server.id):
+            if not self._keeps_server(FAILED) and not self._is_needed(server.id):
                 self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
                 await self._replica.remove_server(server.id)
         return True
@@ -351,7 +352,7 @@ class Reconciler:
         if _id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
-        is_kept = member.status == FAILED and self._keeps_dead_servers()
+        is_kept = self._keeps_server(member.status)
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
         if self._owns_node(member):
@@ -415,6 +416,9 @@ class Reconciler:
             return False
         if known is None and not self._may_join(server):
             return False
+        # This comes first, because forged gossip could otherwise remove a server that is down from its address.
+        if known is None and not self._new_servers.has_replied(server.rpc_address, lambda: self.queue.add(member)):
+            return False
         previous_owners = [
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id
         ]
@@ -426,8 +430,6 @@ class Reconciler:
                 self._log_contradiction(other, f"its address belongs to server {server.name} ({server.id})")
                 return False
             await self._remove_previous_owner(other)
-        if known is None and not self._new_servers.has_replied(server.rpc_address, lambda: self.queue.add(member)):
-            return False
         event = "adding server to the cluster" if known is None else "server address changed"
         self._log.info(event, extra=fields(server=server.name, id=server.id, address=server.rpc_address))
         await self._replica.add_server(server.id, server.rpc_address, voter=known is not None and known.voter)

@@ -198,7 +198,7 @@ class RpcPool:
         del self._dials[dial.get_name()]
 
     async def _dial(self, address: str) -> "ServerConnection":
-        connection = ServerConnection(address, self._max_reply, self._keep_alive, self._remove)
+        connection = ServerConnection(address, self._max_reply, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
         await self._dialer.dial(address, RPC_MULTIPLEXED, connection)
         self._connections[address] = connection
         if connection.closing:
@@ -277,7 +277,12 @@ class ServerConnection(MultiplexedConnection):
     """Connection of the pool. `on_unusable` is called when no new calls can use it."""
 
     def __init__(
-        self, address: str, max_reply: int, keep_alive: float, on_unusable: Callable[["ServerConnection"], None]
+        self,
+        address: str,
+        max_reply: int,
+        keep_alive: float,
+        on_unusable: Callable[["ServerConnection"], None],
+        choose_cluster_id: Callable[[str], str],
     ) -> None:
         super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)
         self.address = address
@@ -290,6 +295,7 @@ class ServerConnection(MultiplexedConnection):
         self._readers: dict[int, ReplyReader[Any]] = {}
         self._max_reply = max_reply
         self._on_unusable = on_unusable
+        self._choose_cluster_id = choose_cluster_id
         self._refusal_hint = _REFUSAL_HINT
         """Addition to errors. Empty after the first data from the server."""
         self._streams: dict[int, _Stream] = {}
@@ -304,7 +310,7 @@ class ServerConnection(MultiplexedConnection):
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
         stream.reply = asyncio.get_running_loop().create_future()
-        self.send(stream_id, msgpack_rpc.encode_request(number, method, body))
+        self._send_request(stream_id, number, method, body)
         try:
             message = await stream.reply
         except asyncio.CancelledError:
@@ -321,8 +327,11 @@ class ServerConnection(MultiplexedConnection):
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._open_stream()
         reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type, self._max_reply)
-        self.send(stream_id, msgpack_rpc.encode_request(0, method, go_msgpack.encode(request)))
+        self._send_request(stream_id, 0, method, go_msgpack.encode(request))
         return reader
+
+    def _send_request(self, stream_id: int, number: int, method: str, body: bytes) -> None:
+        self.send(stream_id, msgpack_rpc.encode_request(number, method, body, self._choose_cluster_id(self.address)))
 
     def consume(self, stream_id: int, count: int) -> None:
         """Let the server send `count` more bytes to a `ReplyReader`."""

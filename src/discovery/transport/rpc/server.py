@@ -78,6 +78,9 @@ class ReplyOutput(Protocol):
     def write(self, data: bytes) -> None:
         """Send a part of the reply."""
 
+    def disconnect(self) -> None:
+        """Abort the connection."""
+
 
 class ReplyStream:
     """Replies of a call that has many."""
@@ -120,7 +123,10 @@ class Translation(NamedTuple):
 
 
 class RpcServer:
-    """Creates the protocols of RPC connections, and executes their calls. `is_server` selects the hosts with higher limits."""
+    """Creates the protocols of RPC connections, and executes their calls. `is_server` selects the hosts with higher limits.
+
+    `admit` gets the method name and the cluster id of each call before its body is read, and refuses it with `DiscoveryError`.
+    """
 
     def __init__(
         self,
@@ -134,7 +140,9 @@ class RpcServer:
         keep_alive: float = KEEP_ALIVE_SECONDS,
         buffers: RpcBuffers | None = None,
         is_server: Callable[[str], bool] = lambda _host: False,
+        admit: Callable[[str, str], Awaitable[None]] | None = None,
     ) -> None:
+        self._admit = admit
         self._dispatch = dispatch
         self._methods = methods
         self._translations = translations or {}
@@ -149,8 +157,14 @@ class RpcServer:
         self._decoding = asyncio.Semaphore(1)
         """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
         self.connections: set[_MultiplexedCalls] = set()
-        self.blocking_streams: set[ReplyOutput] = set()
-        """Streams whose current call is a blocking query, or has many replies."""
+        self.blocking_streams: dict[ReplyOutput, str] = {}
+        """Streams whose current call is a blocking query or has many replies, with the cluster id that it has presented."""
+
+    def disconnect_waiting(self, may_stay: Callable[[str], bool]) -> None:
+        """Abort the connections of `blocking_streams`, except those with a cluster id that `may_stay` accepts."""
+        for output, cluster_id in list(self.blocking_streams.items()):
+            if not may_stay(cluster_id):
+                output.disconnect()
 
     async def drain(self, timeout: float) -> None:
         """Make the clients use other servers, and wait up to `timeout` seconds until they have their replies and disconnect.
@@ -187,6 +201,12 @@ class RpcServer:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, refusal))
             return False
+        try:
+            if self._admit is not None:
+                await self._admit(name, header.cluster_id)
+        except DiscoveryError as error:
+            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error), get_client_status(error)))
+            return True
         method, body = self._methods.get(name), bytes(message.body)
         translation = self._translations.get(name)
         if translation is not None and method is not None and not await _has_consul_form(translation, body):
@@ -198,13 +218,13 @@ class RpcServer:
         def dispatch(method: Method[Any, Any], request: Any) -> Awaitable[object]:
             go_msgpack.check_untyped((request,))
             if getattr(request, "min_query_index", 0):
-                self.blocking_streams.add(output)
+                self.blocking_streams[output] = header.cluster_id
             return self._dispatch(method, request)
 
         part_count = 0
         try:
             if method is not None and name in self._streams:
-                self.blocking_streams.add(output)
+                self.blocking_streams[output] = header.cluster_id
                 await self._streams[name](await self._decode_request(body, method), ReplyStream(output, header))
                 return False
             if translation is not None:
@@ -228,7 +248,7 @@ class RpcServer:
                 return False
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error) or type(error).__name__))
         finally:
-            self.blocking_streams.discard(output)
+            self.blocking_streams.pop(output, None)
         return True
 
     async def _decode_request(self, body: bytes, method: Method[Any, Any]) -> Any:
@@ -414,6 +434,9 @@ class _CallQueue:
     def write(self, data: bytes) -> None:
         self.drained.clear()
         self._send(data)
+
+    def disconnect(self) -> None:
+        self._connection.transport.abort()
 
     def _log_violation(self, error: Exception) -> None:
         self._server.limited_log.warning(

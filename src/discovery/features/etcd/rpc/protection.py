@@ -5,19 +5,50 @@ Every process on the machine of a server has its address. So servers also presen
 
 import hmac
 from contextlib import suppress
+from typing import Final
 
 from discovery.acl.identity import PermissionDenied
-from discovery.features.etcd.schema import EtcdLeasesRequest, EtcdMemberRequest, EtcdWriteRequest
+from discovery.features.etcd.schema import (
+    ETCD,
+    ETCD_GOSSIP_KEY,
+    ETCD_MEMBER,
+    EtcdLeasesRequest,
+    EtcdMemberRequest,
+    EtcdWriteRequest,
+)
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
+from discovery.model import methods
 from discovery.model.errors import NoLeader
-from discovery.model.server_members import ServerMember
+from discovery.model.server_members import ServerMember, find_servers
+from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
 from discovery.server.replication.address_proofs import is_signed
 
 from .membership import Membership, describe_dismissal
+
+_OPEN_METHODS: Final = (
+    # They change nothing, and show only the addresses of the servers and which of them leads.
+    methods.STATUS_PING,
+    methods.STATUS_LEADER,
+    methods.STATUS_PEERS,
+    # A new server needs these before the leader gives it the id.
+    methods.STATUS_BOOTSTRAP,
+    ETCD_GOSSIP_KEY,
+    # `require_server` checks it, because a removed server gets only a signature.
+    ETCD_MEMBER,
+)
+"""The only methods of the server port that need no cluster id."""
+_CLOSED: Final = Restriction(
+    frozenset(map(str, _OPEN_METHODS)),
+    "etcd's API is protected and ACLs are off, so this port serves only servers that know the cluster id. Use etcdctl or the "
+    "Unix socket of a server. Enable ACLs for client agents and other datacenters, and block other hosts with a firewall",
+)
+_UNDECIDED: Final = Restriction(
+    _CLOSED.open_methods, "the server does not know yet whether etcd's authentication is on", is_provisional=True
+)
 
 
 class EtcdProtection:
@@ -30,19 +61,38 @@ class EtcdProtection:
         self._etcd = server.agent_options.etcd
         self._replica = server.replica
         self._store = server.store
+        self._members = server.members
+
+    def find_restriction(self) -> Restriction | None:
+        """Return the rule for callers of the server port, or None if they need no cluster id."""
+        if not self._is_guarding() or self._awaits_upgrade():
+            return None
+        replica = self._replica
+        if self._is_protected() and replica.configuration.cluster_id:
+            return _CLOSED
+        is_current = self._backend.has_caught_up and not (replica.is_frozen or replica.apply_failure)
+        return None if is_current else _UNDECIDED
+
+    def _awaits_upgrade(self) -> bool:
+        """Return whether the API cannot be used yet, because of a server of release 0.2.0. That presents no cluster id."""
+        if self._store.feature(EtcdState).store is not None or self._replica.is_unreplayed:
+            return False
+        peers, servers = self._replica.configuration.ids(), find_servers(self._members(), self._options.datacenter)
+        return any(server.id in peers and ETCD.name not in server.capabilities for server in servers)
 
     def require_server(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> None:
         """Refuse a forwarded call of a caller without the cluster id. Raises `NoLeader`, so that a new server tries again."""
         cluster_id = self._replica.configuration.cluster_id
-        if not (self._is_protected() and cluster_id) or self._is_cluster_id(request.token):
+        is_required = (self._is_protected() and cluster_id) or self.find_restriction() is not None
+        if not is_required or self._is_cluster_id(request.token):
             return
-        is_dismissal = isinstance(request, EtcdMemberRequest) and request.action == "leave"
+        is_dismissal = cluster_id and isinstance(request, EtcdMemberRequest) and request.action == "leave"
         if not (is_dismissal and is_signed(cluster_id, describe_dismissal(derive_id(self._replica.server_id)), request.token)):
             raise NoLeader("the caller does not know the cluster id")
 
     def check_snapshot(self, token: str) -> None:
         """Refuse a snapshot request of another agent, unless ACLs decide about it. Raises `PermissionDenied`."""
-        if not self._guards_snapshots() or self._is_cluster_id(token):
+        if not self._is_guarding() or self._is_cluster_id(token):
             return
         if self._is_protected():
             raise PermissionDenied(
@@ -65,7 +115,7 @@ class EtcdProtection:
 
     async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
         """Return the token for a snapshot request from the HTTP API of this server. Raises the errors of `check_snapshot`."""
-        if not self._guards_snapshots() or datacenter not in ("", self._options.datacenter):
+        if not self._is_guarding() or datacenter not in ("", self._options.datacenter):
             return token
         if via_socket_file:
             return self._replica.configuration.cluster_id
@@ -81,7 +131,7 @@ class EtcdProtection:
         """Return whether the leader may add a server, which then gets all data."""
         return self._membership.admit(server, needs_member_add=self._etcd.require_member_add and self._is_protected())
 
-    def _guards_snapshots(self) -> bool:
+    def _is_guarding(self) -> bool:
         return not self._options.access.enabled and (self._etcd.enabled or self._store.feature(EtcdState).store is not None)
 
     def _is_protected(self) -> bool:

@@ -21,6 +21,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, join_child_address
 from discovery.model.methods import Method, Reply, Request
 from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.access.port import PortGate
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
@@ -71,7 +72,7 @@ class ReplicaHost:
         self._link = ServerLink(channel)
         self._tls = Tls(settings.certificates.options)
         self._tls.trust(settings.certificates.trusted)
-        self.dialer = Dialer(self._tls, bind_address=settings.bind_address)
+        self.dialer = Dialer(self._tls, bind_address=settings.bind_address, choose_cluster_id=lambda _: self.settings.cluster_id)
         self.groups = GroupClient(
             self.dialer,
             lambda range_id: list_addresses(self.table.find_range(range_id), self.servers),
@@ -87,6 +88,7 @@ class ReplicaHost:
             tls=self._tls,
             limits=settings.limits,
             is_server=lambda host: host in self._server_hosts,
+            gate=PortGate(lambda: self.settings.restriction, lambda: self.settings.cluster_id, _log),
         )
 
     async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:

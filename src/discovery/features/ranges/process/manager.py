@@ -228,6 +228,8 @@ class ProcessManager:
             access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
             certificates=Certificates(tls.options, tls.version, tls.trusted) if tls else Certificates(TlsOptions(), 0, ""),
             key_readers=tuple(feature.package for feature in self._server.store.schema.features if feature.key_reads),
+            restriction=self._server.find_restriction(),
+            cluster_id=self._server.get_presented_id(),
         )
 
 

@@ -7,6 +7,7 @@ from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.identifiers import Address
 from discovery.model.sections import Limits
 from discovery.raft.options import Options as RaftOptions
+from discovery.server.access.port import Restriction
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.telemetry.instruments import Window
@@ -24,7 +25,10 @@ class Certificates(msgspec.Struct, frozen=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """First message to a process. Later ones change only `snapshots`, `limits` and `certificates`. Times are seconds."""
+    """First message to a process. Times are seconds.
+
+    Later ones change only `snapshots`, `limits`, `certificates`, `restriction` and `cluster_id`.
+    """
 
     datacenter: str
     bind_address: str
@@ -41,6 +45,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     certificates: Certificates
     key_readers: tuple[str, ...] = ()
     """Packages of the features that have `key_reads`."""
+    restriction: Restriction | None = None
+    cluster_id: str = ""
+    """Result of `ServerContext.get_presented_id`."""
 
 
 class Assignment(msgspec.Struct, frozen=True, tag=True):

@@ -12,6 +12,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.sections import Limits
 from discovery.server.access.guard import refuse_caller
+from discovery.server.access.port import PortGate
 from discovery.server.endpoints.direct_keys import is_key_batch
 from discovery.server.request_limits import PortLimits, RequestLimits
 from discovery.telemetry import Counter
@@ -62,7 +63,7 @@ class Port:
     """Serves `replicas`, which are given by the ids of their ranges. `known_methods` has those that they may have, by name.
 
     `is_server` tells whether there is a server at an IP address. `process_endpoints` has the handlers of the methods that
-    need no replica. Only servers may call those.
+    need no replica. Only servers may call those. `gate` decides which callers need the cluster id.
     """
 
     def __init__(
@@ -74,7 +75,9 @@ class Port:
         tls: Tls,
         limits: Limits,
         is_server: Callable[[str], bool],
+        gate: PortGate,
     ) -> None:
+        self._gate = gate
         self._replicas = replicas
         self._methods = {**known_methods, PROBE: PROBE, HAND_OVER: HAND_OVER, OPEN_VIEW: OPEN_VIEW}
         self._process_endpoints = process_endpoints
@@ -83,7 +86,9 @@ class Port:
         self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)
         self._limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
         bound, refusals = _BoundMethods(self._methods, (BATCH, *process_endpoints)), RateLimitedLog(_log)
-        self._rpc = RpcServer(BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server)
+        self._rpc = RpcServer(
+            BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server, admit=self._admit
+        )
         self._listener = Listener(
             {
                 connection_types.RPC_MULTIPLEXED: self._rpc.accept_multiplexed,
@@ -94,6 +99,7 @@ class Port:
             max_per_client=limits.rpc_max_conns_per_client,
             is_server=is_server,
             extra_per_server=_CONNECTIONS_PER_SERVER,
+            check_type=gate.check_connection,
         )
 
     async def take_over(self, connection: socket.socket, _client_address: str) -> None:
@@ -108,6 +114,12 @@ class Port:
 
     async def finish_calls(self) -> None:
         await self._rpc.drain(_DRAIN_SECONDS)
+
+    async def _admit(self, name: str, cluster_id: str) -> None:
+        try:
+            self._gate.check_call(name, cluster_id)
+        except DiscoveryError as error:
+            raise RequestFailed(encode_error(error)) from None
 
     def _find_peers(self, receiver: str) -> RaftPeers | None:
         nodes = (each.raft_node for each in self._replicas.values())
