@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator
@@ -13,7 +14,8 @@ import pytest
 
 from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
-from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.cli.programs import Result, run_in_process
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
 from tests.storage.rig import small_disk
 
 HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'
@@ -120,6 +122,32 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
         assert not is_stopped(client)
 
 
+def test_paused_client_records_a_gap_and_refuses_the_rollback(server: Agent, tmp_path: Path) -> None:
+    flags = (HISTORY, ACL, '-hcl=acl { tokens { history = "root" } }', f"-retry-join={server.address}")
+    with run_agent(tmp_path, "paused", *flags) as client:
+
+        def run(command: str, *arguments: str) -> Result:
+            return run_in_process("kv", command, "-token=root", *arguments, address=f"{client.address}:{HTTP_PORT}", variables={})
+
+        wait_for(client, "value FROM kv WHERE key = 'config/first'", [(b"1",)])
+        for key, value in (("config/calm", b"1"), ("config/calm", b"2"), ("config/pause", b"v1")):
+            put(server, f"kv/{key}", value)
+            wait_for(client, f"value FROM kv WHERE key = '{key}' AND ended = {FOREVER}", [(value,)])
+        client.signal(signal.SIGSTOP)
+        for value in (b"v2", b"v3", b"good", b"bad"):
+            put(server, "kv/config/pause", value)
+        client.signal(signal.SIGCONT)
+        wait_for(client, f"value FROM kv WHERE key = 'config/pause' AND ended = {FOREVER}", [(b"bad",)])
+        result = run("rollback", "-yes", "config/pause")
+        assert (result.code, server.get("config/pause", "&token=root")) == (1, b"bad")
+        assert "versions of this key before index" in result.err
+        assert select(client, "DISTINCT reason, tables FROM gaps") == [("overwritten", "kv")]
+        assert "(overwritten)" in run("history", "config/pause").out.splitlines()[2]
+        assert "gap" not in run("history", "config/calm").out
+        assert run("rollback", "-yes", "config/calm").code == 0
+        assert server.get("config/calm", "&token=root") == b"1"
+
+
 def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
     with run_agent(tmp_path, "server", *SERVER, HISTORY) as agent:
         register(agent, "db", "passing")
@@ -162,7 +190,7 @@ def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> Non
             (disk / "ballast").unlink()
             wait_for(agent, "status FROM checks WHERE node = 'db'", [("critical",)])
             wait_for(agent, "value FROM kv", [(b"1",), (b"3",)])
-            assert select(agent, "reason, tables FROM gaps") == [("disk_full", "kv")]
+            assert select(agent, "reason, tables FROM gaps") == [("overwritten", "kv")]
         finally:
             agent.kill()
 

@@ -46,7 +46,8 @@ class File:
         self.writer.add_catalog(reply, self.advance(), self.writer.read_position(CATALOG_TABLES))
 
     def put(self, key: str, value: bytes, flags: int = 0) -> None:
-        self.writer.add_keys([r.KeyRow(state_index=1, action=r.MODIFIED, key=key, value=value, flags=flags)], self.advance())
+        action = r.MODIFIED if self.connection.execute("SELECT 1 FROM kv WHERE key = ?", [key]).fetchone() else r.CREATED
+        self.writer.add_keys([r.KeyRow(state_index=1, action=action, key=key, value=value, flags=flags)], self.advance())
 
     def select(self, text: str) -> list[Any]:
         return self.connection.execute(f"SELECT {text}").fetchall()
@@ -150,6 +151,30 @@ def test_values_of_a_removed_prefix_expire(file: File) -> None:
     assert file.select("DISTINCT reason, tables FROM gaps") == [("kv_prefixes_changed", "kv")]
     file.writer.expire(file.now + 31 * DAY)
     assert file.select("key FROM kv") == [("b/1",)]
+
+
+def test_gaps_of_a_busy_key_displace_no_others(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.features.history.recording.writer._MAX_GAPS", 2)
+    file.start(kv_prefixes=("a/",))
+    for index in range(10, 50, 10):
+        file.writer.add_keys([], file.advance())
+        row = r.KeyRow(state_index=index, action=r.MODIFIED, key="a/1")
+        file.writer.add_keys([row], file.advance(), earlier={"a/1": index - 1})
+    assert file.select("reason FROM gaps ORDER BY id") == [("kv_prefixes_changed",), ("overwritten",), ("overwritten",)]
+
+
+def test_unread_changes_of_a_removed_range_are_a_gap(file: File) -> None:
+    file.writer.add_keys([], file.advance(), "a/")
+    file.writer.forget_part("a/", NOW + DAY)
+    assert file.select("reason, start_time, end_time FROM gaps") == [("keys_moved", NOW + r.SECOND, NOW + DAY)]
+
+
+async def test_versions_in_a_file_without_links_have_unknown_predecessors(file: File) -> None:
+    file.put("key", b"1")
+    file.connection.execute("ALTER TABLE kv DROP COLUMN previous_index")
+    store = HistoryStore(file.path)
+    assert await store.run(lambda connection: connection.execute("SELECT previous_index FROM kv").fetchall()) == [(None,)]
+    await store.close()
 
 
 def test_timeline_of_a_service_uses_an_index(file: File) -> None:

@@ -1,6 +1,7 @@
 """The event stream, `LISTEN`, the history and the web interface while real agents move keys into a range and back."""
 
 import json
+import signal
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from tests.cli.programs import run_in_process
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.features.history.test_recording import select, wait_for
 from tests.features.sql.agents import MANAGEMENT_TOKEN, SQL_PORT
@@ -196,6 +198,21 @@ def test_readers_follow_a_prefix_over_several_ranges(cluster: RangeCluster) -> N
         wait_for(agent, f"count(DISTINCT key) FROM kv WHERE key LIKE '{prefix}%'", [(len(keys) + 1,)])
         wait_for(agent, f"value FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 1", [(b"2",)])
         assert not select(agent, f"key FROM kv WHERE key LIKE '{prefix}%' AND action = 'deleted'")
+
+    def roll_back(key: str) -> int:
+        return run_in_process("kv", "rollback", "-yes", key, address=f"{client.address}:{HTTP_PORT}", variables={}).code
+
+    client.signal(signal.SIGSTOP)
+    for value in (b"3", b"4", b"5", b"6"):
+        until(partial(cluster.servers[0].put, f"{prefix}z/0", value), "a write during the pause")
+    client.signal(signal.SIGCONT)
+    wait_for(client, f"value FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 1", [(b"6",)])
+    assert (roll_back(f"{prefix}z/0"), client.get(f"{prefix}z/0")) == (1, b"6")
+    # A deleted key has no entry whose index could be compared, so the command relies on the position in its range.
+    until(partial(client.http, "DELETE", f"/v1/kv/{prefix}z/0"), "the deletion")
+    wait_for(client, f"action FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 1", [("deleted",)])
+    until(lambda: roll_back(f"{prefix}z/0") == 0, "the rollback")
+    assert client.get(f"{prefix}z/0") == b"6"
 
     def list_recent(query: str) -> set[str]:
         changes = client.http("GET", f"/v1/internal/ui/changes?{query}")["Changes"]

@@ -159,7 +159,8 @@ def _change_keys(past: Past) -> Iterator[Row]:
     """Yield the cause of the outage, a pool that is too large, and its correction."""
     pool: dict[str, Any] = {"host": "ledger-db.service.consul", "port": 5432}
     for moment, size in ((past.start, 10), (past.outage - 3 * MINUTE, 800), (past.outage + 11 * MINUTE, 100)):
-        row = KeyRow(time=moment, state_index=0, action="found" if moment == past.start else "modified", key="")
+        action = "found" if moment == past.start else "modified"
+        row = KeyRow(time=moment, state_index=0, action=action, key="", previous_index=0)
         yield replace(row, key="app/payments/pool", value=str(size).encode())
         yield replace(row, key="app/ledger/pool", value=json.dumps(pool | {"max_connections": size}, indent=2).encode())
 

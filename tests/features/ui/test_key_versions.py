@@ -1,6 +1,8 @@
 """Earlier values of a key, rollback, line ends, and "What changed"."""
 
 import base64
+import sqlite3
+from contextlib import closing
 
 from playwright.sync_api import expect
 
@@ -69,6 +71,21 @@ def test_deleted_binary_value_is_restored_exactly_despite_conflict(tab: Tab, pas
     agent.wait_for_value(key, value)
     (entry,) = agent.http("GET", f"/v1/kv/{key}")
     assert (entry["Flags"], entry["Session"]) == (flags, session)
+
+
+def test_deletion_after_a_lost_version_offers_no_value(tab: Tab, past: Past) -> None:
+    tab.expected_failures = ["404"]
+    agent, key = past.agent, "infra/skipped"
+    for value in (b"old", b"lost", None):
+        agent.http("PUT" if value else "DELETE", f"/v1/kv/{key}", value)
+        wait_for_version(agent, key, value)
+    with closing(sqlite3.connect(agent.data_dir / "history.db", timeout=60)) as connection, connection:
+        connection.execute("DELETE FROM kv WHERE key = ? AND value = ?", [key, b"lost"])
+    tab.open(agent, f"dc1/kv/{key}/edit")
+    expect(tab.page.locator(".key-versions li")).to_contain_text(["deleted", "versions may be missing", "createdold"])
+    tab.page.locator("button.version").first.click()
+    tab.expect_text("Its value is not known")
+    expect(tab.page.get_by_role("button", name="Restore the deleted value")).to_have_count(0)
 
 
 def test_editor_changes_only_bytes_of_edited_lines(tab: Tab, agent: Agent) -> None:

@@ -47,6 +47,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
 
     `more`: the next page may have rows, also if this one has none. `reset`: the rows of earlier pages must be dropped.
     `recorded`: whether the values of the requested key are recorded. `stopped_seconds`: the duration of a gap that has not ended.
+    `recorded_index`: the index up to which each change of the requested key is in its rows or in a gap.
     `unreachable`: with the parameter `optional` and no history, the servers that may have one.
     """
 
@@ -59,6 +60,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
     recorded: bool | None = None
     stopped_seconds: int | None = None
     unreachable: list[str] | None = None
+    recorded_index: int | None = None
 
 
 class OwnHistory:
@@ -130,6 +132,7 @@ async def _list_rows(context: RequestContext, table: str) -> Reply:
         reply.recorded,
         reply.stopped_seconds,
         reply.unreachable or None,
+        reply.recorded_index,
     )
     return context.json_reply(page)
 

@@ -35,6 +35,7 @@ class Reason(StrEnum):
     SNAPSHOT = "snapshot"
     TOO_MANY_CHANGES = "too_many_changes"
     KEYS_MOVED = "keys_moved"
+    OVERWRITTEN = "overwritten"
     DISK_FULL = "disk_full"
     FILE_ERROR = "file_error"
     PERMISSION_DENIED = "permission_denied"
@@ -87,11 +88,16 @@ class CatalogRow(_Row, frozen=True, kw_only=True, gc=False):
 
 
 class KeyRow(_Row, frozen=True, kw_only=True, gc=False):
-    """Value of a key. It is None if it is empty, or if the key was deleted."""
+    """Value of a key. It is None if it is empty, or if the key was deleted.
+
+    The writer sets `previous_index`: the index of the row with the content directly before, or 0 if the key did not exist.
+    None: that content is not known.
+    """
 
     key: str
     value: bytes | None = None
     flags: int = 0
+    previous_index: int | None = None
 
     @property
     def item(self) -> str:
@@ -148,13 +154,15 @@ class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
-    """Present values of the changed keys. `has_skipped`: whether one of them had another value in between.
+    """Present values of the keys that have changed up to `index`. A row with a higher index comes again in the next reply.
 
+    `earlier` has the keys that changed more than once after the index of the request, each with the index of the change before
+    that of its row. If all changes were in one command, this is the index of the row.
     `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
     """
 
     rows: list[KeyRow] = always(new_list)
-    has_skipped: bool = False
+    earlier: dict[str, int] = always(dict)
     excluded: list[str] = always(new_list)
 
 
@@ -201,6 +209,6 @@ def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> 
         index=min(request.max_index, *(reply.index for reply in replies)),
         loss=next((reply.loss for reply in replies if reply.loss), ""),
         has_more=any(reply.has_more for reply in replies),
-        has_skipped=any(reply.has_skipped for reply in replies),
+        earlier={key: index for reply in replies for key, index in reply.earlier.items()},
         rows=sorted((row for reply in replies for row in reply.rows), key=lambda row: (row.time, row.state_index)),
     )

@@ -66,6 +66,7 @@ class HistoryReply(Record, frozen=True, kw_only=True):
     recorded: bool | None = None
     unreachable: list[str] | None = None
     stopped_seconds: int | None = None
+    recorded_index: int | None = None
 
 
 class CheckTransition(Record, frozen=True):
@@ -96,7 +97,7 @@ class CatalogChange(Record, frozen=True):
 
 
 class KeyVersion(Record, frozen=True):
-    """Version of a key."""
+    """Version of a key. `after_gap`: versions may be missing directly before it."""
 
     time: str
     index: int
@@ -104,6 +105,7 @@ class KeyVersion(Record, frozen=True):
     key: str
     flags: int
     value: bytes | None
+    after_gap: bool
 
 
 class HealthPeriod(Record, frozen=True):

@@ -89,4 +89,6 @@ class HistoryStore:
         )
         if version == 0:
             connection.executescript(tables.build_script())
+        if not connection.execute("SELECT 1 FROM pragma_table_info('kv') WHERE name = 'previous_index'").fetchone():
+            connection.execute("ALTER TABLE kv ADD COLUMN previous_index INTEGER")
         (self.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()

@@ -27,7 +27,7 @@ _COLUMNS: Final = {
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
     CATALOG: f"{_NAMES}, kind TEXT",
     # Flags have 64 bits without a sign, which no number of SQLite holds.
-    KV: "key TEXT, flags TEXT, value BLOB",
+    KV: "key TEXT, flags TEXT, value BLOB, previous_index INTEGER",
 }
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
 """SQLite adds `id` to each index."""
@@ -104,9 +104,19 @@ def _to_columns(row: Row) -> dict[str, object]:
 
 def select_present(connection: sqlite3.Connection, table: str, condition: str = "1", *parameters: object) -> Iterator[Any]:
     """Yield the rows with the present state of the items that exist, as far as they meet an SQL condition."""
+    return _select(connection, table, f"INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}", parameters)
+
+
+def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> Iterator[KeyRow]:
+    """Yield the newest row of each key in `rows` that has one, also if it is a deletion."""
+    keys = ",".join(["(?)"] * len(rows))
+    ids = f"SELECT (SELECT max(id) FROM {KV} WHERE key = column1) FROM (VALUES {keys})"
+    return _select(connection, KV, f"WHERE id IN ({ids})", [row.item for row in rows])
+
+
+def _select(connection: sqlite3.Connection, table: str, clauses: str, parameters: Sequence[object]) -> Iterator[Any]:
     kind = _ROW_TYPES[table]
     names = kind.__struct_fields__
-    statement = f"SELECT {','.join(names)} FROM {table} INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}"
-    for values in connection.execute(statement, parameters):
+    for values in connection.execute(f"SELECT {','.join(names)} FROM {table} {clauses}", parameters):
         columns = dict(zip(names, values, strict=True))
         yield kind(**columns | {"flags": int(columns["flags"])}) if table == KV else kind(**columns)

@@ -169,7 +169,7 @@ def test_incomplete_history_needs_an_explicit_version(agent: Agent, monkeypatch:
 
     def read_incomplete(self: Reader, table: str, filters: Params, *options: int) -> Iterator[Row]:
         if table == "gaps" and fault == "gap":
-            return iter([{"StartTime": filters["since"], "EndTime": filters["until"], "Reason": "snapshot", "Tables": ["kv"]}])
+            return iter([{"StartTime": filters["since"], "EndTime": filters["since"], "Reason": "snapshot", "Tables": ["kv"]}])
         known = (first, last) if fault == "gap" else (first,)
         return (row for row in read(self, table, filters, *options) if row["Index"] in known)
 

@@ -171,7 +171,7 @@ async def test_values_and_names_are_returned_exactly(rig: Rig) -> None:
     assert msgspec.json.decode(reply.rows) == [
         {
             "Time": "1970-01-01T00:00:00.000001Z", "Index": 1, "Action": "modified", "Key": key, "Flags": 2**64 - 1,
-            "Value": base64.b64encode(value).decode(),
+            "Value": base64.b64encode(value).decode(), "AfterGap": True,
         }
     ]  # fmt: skip
     assert await rig.list_pages(KV, prefix="config/%_") == [[2, 1]]

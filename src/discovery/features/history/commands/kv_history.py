@@ -20,7 +20,7 @@ def _show_key(args: Arguments) -> None:
         if not newest:
             raise CommandError(describe_unrecorded(reader))
         note(describe_unrecorded(reader))
-    print_timeline(args, reader, chain(newest, versions), ("Index", "Action", "Flags", "Value"), _format_version)
+    print_timeline(args, reader, chain(newest, versions), ("Index", "Action", "Flags", "Value"), _format_version, is_one_key=True)
 
 
 def _format_version(row: Row) -> tuple[str, ...]:

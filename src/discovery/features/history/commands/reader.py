@@ -39,6 +39,8 @@ class Reader:
         """Time at which the history begins. Known after the first response."""
         self.is_key_recorded = True
         """Whether the key of the last request is under `kv_prefixes`."""
+        self.recorded_index = 0
+        """Index up to which each change of that key is in its rows or in a gap."""
         self._tables: set[str] = set()
         self._period = {name: args.text(name) for name in ("since", "until") if name in args.values}
 
@@ -48,9 +50,12 @@ class Reader:
         page: Row = {"More": True, "Cursor": ""}
         params = {**self._period, **filters, "limit": min(page_rows, _PAGE_ROWS)}
         while page["More"]:
-            page = self._request(table, {**params, "agent": self.agent, "cursor": page["Cursor"]})
+            cursor = page["Cursor"]
+            page = self._request(table, {**params, "agent": self.agent, "cursor": cursor})
             self.agent, self.start = page["Node"], max(self.start, page["Start"])
             self.is_key_recorded = page.get("Recorded", self.is_key_recorded)
+            if not cursor:
+                self.recorded_index = page.get("RecordedIndex", self.recorded_index)
             yield from page["Rows"]
 
     def list_gaps(self, period: Params) -> list[Row]:

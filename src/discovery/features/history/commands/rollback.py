@@ -3,7 +3,6 @@
 import sys
 import time
 from collections.abc import Iterator
-from datetime import datetime, timedelta
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -13,6 +12,7 @@ from discovery.cli.client import Client, error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import escape_unprintable, is_json, print_result
+from discovery.features.history.records import Reason
 
 from .reader import SOURCE_FLAGS, Reader, Row
 from .timeline import describe_gap, format_time, note
@@ -22,8 +22,10 @@ _CATCH_UP_SECONDS: Final = 3.0
 """Time to wait for the history to record the present value."""
 _POLL_SECONDS: Final = 0.1
 _PAGE_ROWS: Final = 20
-_REREAD_TIME: Final = timedelta(minutes=1)
-"""Time after a gap within which the recorder has read all keys again. So an earlier gap hides no version."""
+_SHOWN_BY_VERSIONS: Final = (Reason.OVERWRITTEN, Reason.SIZE_LIMIT)
+"""Gaps that concern a key only if its next version has `AfterGap`."""
+_SHOWN_BY_INDEX: Final = (Reason.TOO_MANY_CHANGES, Reason.KEYS_MOVED, Reason.PREFIXES_CHANGED)
+"""Gaps that concern a key only if its index has changed. Any other may hide a restore, which brings an old index back."""
 
 
 class Target(NamedTuple):
@@ -43,7 +45,7 @@ def _roll_back(args: Arguments) -> None:
     if is_json(args) and not (args.flag("yes") or args.flag("dry-run")):
         raise CommandError("Error! -format=json allows no confirmation, so -yes or -dry-run is required")
     if "index" in args.explicit:
-        entry, target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
+        (entry, _), target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
     else:
         entry, target = _find_previous(reader, key)
     present = Content.of(entry)
@@ -69,9 +71,11 @@ def _roll_back(args: Arguments) -> None:
 # --- Choice of the version ------------------------------------------------------------------------------------------
 
 
-def _read_entry(client: Client, key: str) -> Row | None:
+def _read_entry(client: Client, key: str) -> tuple[Row | None, int]:
+    """Return the entry, and the index of its last change or of its deletion."""
     with error_context("Error reading the key"):
-        return next(iter(decode_pairs(client.get(key_path(key), accept=(200, 404)))), None)
+        response = client.get(key_path(key), accept=(200, 404))
+        return next(iter(decode_pairs(response)), None), response.index
 
 
 def _to_target(row: Row) -> Target:
@@ -88,47 +92,40 @@ def _find_version(reader: Reader, key: str, index: int) -> Target:
 
 
 def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
-    """Return the present entry, and the newest version that differs from it. Raises `CommandError` if there is none."""
+    """Return the present entry, and the newest version that differs from it. Raises `CommandError` if there is none.
+
+    The target has no doubts only if the history has lost no change of the key, either before its newest version or after it.
+    """
     deadline = time.monotonic() + _CATCH_UP_SECONDS
     while True:
-        entry, versions = _read_entry(reader.client, key), reader.read("kv", {"key": key}, _PAGE_ROWS)
+        (entry, index), versions = _read_entry(reader.client, key), reader.read("kv", {"key": key}, _PAGE_ROWS)
         newest = next(versions, None)
         if not reader.is_key_recorded:
             raise CommandError(f"Error! {describe_unrecorded(reader)}")
-        is_current = _is_recorded(entry, newest)
+        is_same_write = bool(entry and newest and newest["Index"] == index)
+        # An equal content is not enough: the key may have had another one since.
+        is_current = Content.of(entry) == Content.of(newest) and (is_same_write or reader.recorded_index >= index)
         if is_current or time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
-    found = _select_previous(Content.of(entry), chain([newest] if newest else [], versions))
-    if found is None:
+    if newest is None or (target := _select_previous(Content.of(entry), chain([newest], versions))) is None:
         raise CommandError(f"Error! The history has no earlier version of this key. It begins at {format_time(reader.start)}.")
-    target, period = found
     doubts = [] if is_current else ["the history has not recorded the present value, so it may lack others too"]
-    if period:
-        doubts += [f"the history has a {describe_gap(gap)}" for gap in reader.list_gaps(period)]
+    if newest["AfterGap"]:
+        doubts.append(f"the history has a gap: versions of this key before index {newest['Index']} may be missing")
+    harmless = (*_SHOWN_BY_VERSIONS, *(_SHOWN_BY_INDEX if is_same_write else ()))
+    gaps = reader.list_gaps({"since": newest["Time"]})
+    doubts += [f"the history has a {describe_gap(gap)}" for gap in gaps if gap["Reason"] not in harmless]
     return entry, target._replace(doubts=tuple(doubts))
 
 
-def _is_recorded(entry: Row | None, newest: Row | None) -> bool:
-    """Return whether the newest version in the history is the present entry."""
-    if Content.of(entry) != Content.of(newest):
-        return False
-    # A lock raises the index without a new version.
-    return entry is None or newest is None or newest["Index"] >= entry["ModifyIndex"] or entry["LockIndex"] > 0
-
-
-def _select_previous(present: Content, versions: Iterator[Row]) -> tuple[Target, dict[str, str]] | None:
-    """Return the newest version that differs from `present`, and the period in which a gap could hide a newer one."""
-    period: dict[str, str] = {}
+def _select_previous(present: Content, versions: Iterator[Row]) -> Target | None:
+    """Return the newest version that differs from `present`."""
     for row in versions:
         if Content.of(row) != present:
-            # The earlier version has the later time if the clock was set back.
-            is_within = period and period["since"] < row["Time"] <= period["until"]
-            return _to_target(row), {**period, "since": row["Time"]} if is_within else period
+            return _to_target(row)
         if row["Action"] == "created":
-            return Target(Content(), 0, f"restored: before {format_time(row['Time'])}, the key does not exist"), {}
-        earliest = datetime.fromisoformat(row["Time"]) - _REREAD_TIME
-        period = {"since": earliest.strftime("%Y-%m-%dT%H:%M:%S.%fZ"), "until": row["Time"]}
+            return Target(Content(), 0, f"restored: before {format_time(row['Time'])}, the key does not exist")
     return None
 
 

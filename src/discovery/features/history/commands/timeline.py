@@ -9,6 +9,7 @@ from typing import Final
 
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table, is_json, print_json
+from discovery.features.history.records import KV, Reason
 
 from .reader import Reader, Row
 
@@ -31,12 +32,21 @@ def count_needed_rows(args: Arguments) -> int:
 
 
 def print_timeline(
-    args: Arguments, reader: Reader, changes: Iterable[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]
+    args: Arguments,
+    reader: Reader,
+    changes: Iterable[Row],
+    header: tuple[str, ...],
+    to_cells: Callable[[Row], tuple[str, ...]],
+    *,
+    is_one_key: bool = False,
 ) -> None:
     """Print the newest `changes` and the gaps in their period. `header` and `to_cells` give the columns after the time."""
     rows = list(islice(changes, count_needed_rows(args)))
     oldest = rows.pop()["Time"] if len(rows) == count_needed_rows(args) else ""
-    gaps = [{"Type": "gap", "Time": gap["EndTime"], **gap} for gap in reader.list_gaps({"since": oldest} if oldest else {})]
+    gaps = reader.list_gaps({"since": oldest} if oldest else {})
+    if is_one_key:
+        gaps = _list_gaps_of_key(rows, gaps, oldest or reader.start)
+    gaps = [{"Type": "gap", "Time": gap["EndTime"], **gap} for gap in gaps]
     rows = list(merge(rows, gaps))
     if is_json(args):
         print_json({"Node": reader.agent, "Start": reader.start, "More": bool(oldest), "Rows": rows})
@@ -47,6 +57,17 @@ def print_timeline(
         note("There are older changes. To see them, raise -limit or set -until.")
     elif len(rows) == len(gaps):
         note(f"No changes found that this token may read. The history of {reader.agent} begins at {format_time(reader.start)}.")
+
+
+def _list_gaps_of_key(versions: list[Row], gaps: list[Row], start: str) -> list[Row]:
+    """Return the gaps that concern all keys, and one before each version that follows a loss which they do not explain."""
+    common = [gap for gap in gaps if gap["Reason"] != Reason.OVERWRITTEN]
+    own = [
+        {"StartTime": min(since, row["Time"]), "EndTime": row["Time"], "Reason": Reason.OVERWRITTEN.value, "Tables": [KV]}
+        for row, since in zip(versions, [*(older["Time"] for older in versions[1:]), start], strict=False)
+        if row["AfterGap"] and not any(since < gap["EndTime"] <= row["Time"] for gap in common)
+    ]
+    return sorted([*common, *own], key=itemgetter("EndTime"), reverse=True)
 
 
 def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
+from discovery.features.history.recording.writer import find_recorded_index
 from discovery.features.history.records import CATALOG, CHECKS, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
@@ -58,6 +59,8 @@ class HistoryReader:
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
         selection = Selection(request, self._store.open_gap)
+        # This comes first, so that the rows are at least as new as the index.
+        recorded_index = await self._run(partial(find_recorded_index, key=request.key)) if request.key else None
         ids, start = await self._run(lambda connection: (selection.find_ids(connection), find_start(connection, request.table)))
         cursors = Cursors(self._store.id, request.table, self._node)
         position = cursors.decode(request.cursor)
@@ -78,6 +81,7 @@ class HistoryReader:
             start=start,
             recorded=request.key.startswith(self._kv_prefixes) if request.key else None,
             stopped_seconds=self._measure_stopped_seconds(),
+            recorded_index=recorded_index,
         )
 
     async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:

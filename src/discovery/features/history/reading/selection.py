@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from discovery.features.history import schema
-from discovery.features.history.records import CATALOG, CHECKS, KV, TABLES, Gap
+from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, TABLES, Gap
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.identifiers import fold
@@ -34,8 +34,8 @@ def format_time(column: str) -> str:
     return f"strftime('%Y-%m-%dT%H:%M:%S', {column} / 1000000, 'unixepoch') || printf('.%06dZ', {column} % 1000000)"
 
 
-def _build_key_row(time: str, index: int, action: str, key: str, flags: str, hex_value: str) -> schema.KeyVersion:
-    return schema.KeyVersion(time, index, action, key, int(flags), bytes.fromhex(hex_value) or None)
+def _build_key_row(time: str, index: int, action: str, key: str, flags: str, hex_value: str, after_gap: int) -> schema.KeyVersion:
+    return schema.KeyVersion(time, index, action, key, int(flags), bytes.fromhex(hex_value) or None, bool(after_gap))
 
 
 def _build_gap(start: str, end: str, reason: str, tables: str) -> schema.HistoryGap:
@@ -54,12 +54,21 @@ class Table(NamedTuple):
 _CATALOG_NAMES: Final = "node, service, service_id"
 _CHANGE: Final = f"{format_time('time')}, state_index, action"
 _PERIOD: Final = f"{format_time('start_time')}, {format_time('end_time')}"
+_OLDER_INDEX: Final = (
+    "(SELECT state_index FROM kv AS older WHERE older.key = kv.key AND older.id < kv.id ORDER BY id DESC LIMIT 1)"
+)
+# The indexes are compared, because the limits may remove a row between two others if the clock was set back.
+_AFTER_GAP: Final = f"""iif(
+    previous_index IS NULL,
+    action != '{FOUND}' OR {_OLDER_INDEX} IS NOT NULL,
+    previous_index NOT IN (0, coalesce({_OLDER_INDEX}, previous_index))
+)"""
 _TABLES: Final = {
     CHECKS: Table(
         CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", schema.CheckTransition
     ),
     CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}", schema.CatalogChange),
-    KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value))", _build_key_row),
+    KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value)), {_AFTER_GAP}", _build_key_row),
     GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", f"{_PERIOD}, reason, tables", _build_gap),
 }
 

@@ -8,6 +8,8 @@ from functools import partial
 from itertools import product
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
@@ -104,15 +106,18 @@ class Followers:
         """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`."""
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            async for excluded, _ in self._read_keys(position):
+            async for excluded, reached in self._read_keys(position):
                 wanted = _intersect_prefixes(excluded, self._prefixes)
                 for part in wanted - tasks.keys():
-                    tasks[part] = group.create_task(self._follow_part(part, parts.pop(part, None)))
+                    # Keys that have just moved may change before the first reply of their group, so its gap lasts until then.
+                    start = parts.pop(part, position and Position(0, position.time))
+                    tasks[part] = group.create_task(self._follow_part(part, start))
                 for part in {*tasks, *parts} - wanted:
                     parts.pop(part, None)
                     if part in tasks:
                         tasks.pop(part).cancel()
-                    await self._submit(partial(self._writer.forget_part, part), 0)
+                    await self._submit(partial(self._writer.forget_part, part, read_clock()), 0)
+                position = reached
 
     async def _follow_part(self, part: str, position: Position | None) -> None:
         """Record the keys under a prefix that other Raft groups serve. Their failure must not stop the rest of the history."""
@@ -127,7 +132,7 @@ class Followers:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _read_keys(self, position: Position | None, part: str = "") -> AsyncIterator[tuple[list[str], Position]]:
-        """Record the keys of the main group or of `part`, and yield the excluded prefixes and the position of each reply.
+        """Record the keys of the main group or of `part`, and yield the excluded prefixes and the position that is reached.
 
         It makes no pauses, because the servers have only the last value of each key.
         """
@@ -141,14 +146,20 @@ class Followers:
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)
-            reason = self._interruption if is_resuming and (reply.loss or reply.has_skipped) else reply.loss
+            reason = self._interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
-            await self._submit(partial(self._writer.add_keys, reply.rows, progress, part), _count_bytes(reply.rows))
-            position = progress.position
-            yield reply.excluded, position
+            # The writer takes its rows for the state at its position. After a loss, that holds only once all keys are compared.
+            stored = replace(progress, position=position or replace(progress.position, index=0)) if reply.loss else progress
+            job = partial(self._writer.add_keys, reply.rows, stored, part, reply.earlier)
+            await self._submit(job, _count_bytes(reply.rows))
+            yield reply.excluded, stored.position
             if reply.loss or (is_resuming and not reply.has_more):
                 is_resuming = False
                 await self._compare_keys(prefixes, is_part=bool(part))
+            position = progress.position
+            if reply.loss:
+                await self._submit(partial(self._writer.add_keys, [], Progress(position, progress.now), part), 0)
+                yield reply.excluded, position
 
     async def _compare_keys(self, prefixes: list[str], *, is_part: bool) -> None:
         for prefix in prefixes:

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -115,21 +116,31 @@ class ChangeSource:
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
 
     def _describe_keys(self, changes: list[tuple[int, str]]) -> r.KeyChanges:
-        """Return the first page for the indexes and keys of changes, oldest first. Each key counts at its last change."""
-        store, last_changes = self._store, {key: index for index, key in changes}
-        has_skipped = len(last_changes) < len(set(changes))
+        """Return the first page for the indexes and keys of changes, oldest first.
+
+        A key is on the page of its first change, because the request for a later page no longer shows that this one is lost.
+        """
+        store, indexes_by_key = self._store, defaultdict[str, list[int]](list)
+        for index, key in changes:
+            indexes_by_key[key].append(index)
         rows: list[r.KeyRow] = []
-        size = 0
-        for key, index in sorted(last_changes.items(), key=lambda change: change[1]):
-            if (len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES) and index != rows[-1].state_index:
-                return r.KeyChanges(index=rows[-1].state_index, rows=rows, has_skipped=has_skipped, has_more=True)
+        earlier: dict[str, int] = {}
+        size, page_index = 0, 0
+        for key, indexes in indexes_by_key.items():
+            if (len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES) and indexes[0] != page_index:
+                break
+            page_index, index = indexes[0], indexes[-1]
+            if len(indexes) > 1:
+                earlier[key] = next((each for each in reversed(indexes) if each != index), index)
             entry, changed_at = store.kv.rows.get(key), _parse_time(store.feed.find_key_time(index))
             if entry is None:
                 rows.append(r.KeyRow(time=changed_at, state_index=index, action=r.DELETED, key=key))
             else:
                 rows.append(_describe_key(entry, r.CREATED if entry.create_index == index else r.MODIFIED, changed_at))
             size += len(rows[-1].value or b"")
-        return r.KeyChanges(index=store.index, rows=rows, has_skipped=has_skipped)
+        has_more = len(rows) < len(indexes_by_key)
+        rows.sort(key=lambda row: row.state_index)
+        return r.KeyChanges(index=page_index if has_more else store.index, rows=rows, earlier=earlier, has_more=has_more)
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()

@@ -6,7 +6,7 @@ rows, and only differences are added. That can be repeated, so it may take sever
 
 import logging
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ KEY_TABLES: Final = (r.KV,)
 _PART_POSITIONS: Final = "positions of parts"
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
-_MAX_GAPS: Final = 10_000
+_MAX_GAPS: Final = 5_000
 _LIVE_DELAY: Final = 1_200_000
 """Time after the start of a change's second within which the recorder's own clock is more exact."""
 _CLOCK_JUMP: Final = 60 * r.SECOND
@@ -63,12 +63,12 @@ class Writer:
 
     def read_position(self, names: Sequence[str]) -> Position | None:
         """Return how far these tables have been recorded, or None if they never have."""
-        position: Position | None = self._read_meta(f"position of {names[0]}", Position)
+        position: Position | None = _read_meta(self._connection, f"position of {names[0]}", Position)
         return position
 
     def read_part_positions(self) -> dict[str, Position]:
         """Return how far the keys of other Raft groups than the main one have been recorded, by their prefix."""
-        return self._read_meta(_PART_POSITIONS, dict[str, Position]) or {}
+        return _read_meta(self._connection, _PART_POSITIONS, dict[str, Position]) or {}
 
     def start(self, now: int) -> None:
         """Apply the options, which may differ from those of the last run."""
@@ -84,14 +84,14 @@ class Writer:
         self.limits.shrink_file()
 
     def _apply_prefixes(self, now: int) -> None:
-        before, prefixes = self._read_meta("kv_prefixes", set[str]), self._options.kv_prefixes
+        before, prefixes = _read_meta(self._connection, "kv_prefixes", set[str]), self._options.kv_prefixes
         if before == set(prefixes):
             return
         self._write_meta("kv_prefixes", prefixes)
         if before is None:
             return
         position = self.read_position(KEY_TABLES) or Position(0, now)
-        self._add_gap(r.Gap(start_time=position.time, end_time=now, reason=r.Reason.PREFIXES_CHANGED, tables=KEY_TABLES))
+        self._add_gap(_describe_key_gap(position, now, r.Reason.PREFIXES_CHANGED))
         self._connection.execute("DELETE FROM meta WHERE name IN (?, ?)", [f"position of {r.KV}", _PART_POSITIONS])
         # The values of other keys are no longer known, and must expire.
         keys = self._connection.execute(f"SELECT key FROM kv WHERE ended = {tables.FOREVER}").fetchall()
@@ -120,23 +120,46 @@ class Writer:
 
     # --- Keys ---
 
-    def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
-        """Add those rows that differ from the present ones. A lock changes no value, and a list may have had it already.
+    def add_keys(
+        self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "", earlier: Mapping[str, int] | None = None
+    ) -> None:
+        """Add the rows that are new versions, and a gap if the version before one of them is missing.
 
-        `part` is the prefix to which `progress` applies, if it is not that of the main group.
+        `part` is the prefix to which `progress` applies, if it is not that of the main group. `earlier` is that of `KeyChanges`.
         """
-        present: dict[str, r.KeyRow] = {}
-        for chunk in _divide(rows):
-            keys = [row.item for row in chunk]
-            known = tables.select_present(self._connection, r.KV, f"key IN ({','.join('?' * len(keys))})", *keys)
-            present |= {row.key: row for row in known}
+        newest = {row.key: row for chunk in _divide(rows) for row in tables.select_newest_keys(self._connection, chunk)}
+        (has_all_keys,) = self._connection.execute("SELECT last_removed_id = 0 FROM totals WHERE name = ?", [r.KV]).fetchone()
+        versions, has_skipped = [], False
+        for row in rows:
+            known, earlier_index = newest.get(row.key), (earlier or {}).get(row.key)
+            is_next = _is_next(row, known, earlier_index, has_all_keys=has_all_keys)
+            is_same = _summarize(row) == _summarize(known)
+            if is_same and known is not None and known.state_index == row.state_index:
+                # A list of the keys may have had this version before the changes that led to it were read.
+                has_skipped |= known.previous_index is None and earlier_index not in (None, row.state_index)
+            elif not is_next:
+                # This row is needed even if its content is the same: the key may have had another one in between.
+                versions.append(row)
+                has_skipped = True
+            elif not is_same:
+                versions.append(_link(row, known))
+        start = self.read_part_positions().get(part) if part else self.read_position(KEY_TABLES)
         with self._transaction():
-            self._add_rows(r.KV, [row for row in rows if _summarize(row) != _summarize(present.get(row.key))], progress.now)
+            self._add_rows(r.KV, versions, progress.now)
             self._advance(KEY_TABLES, progress, part)
+            if has_skipped and start is not None:
+                gap = _describe_key_gap(start, progress.now, r.Reason.OVERWRITTEN)
+                # A busy key extends one gap, and must not fill the log.
+                if self._store_gap(gap):
+                    self.new_gaps.append(gap)
 
-    def forget_part(self, part: str) -> None:
-        """Remove the position of a prefix whose keys have returned to the main group."""
-        self._write_meta(_PART_POSITIONS, {each: at for each, at in self.read_part_positions().items() if each != part})
+    def forget_part(self, part: str, now: int) -> None:
+        """Remove the position of a prefix whose keys have returned to the main group. Their changes after it are lost."""
+        positions = self.read_part_positions()
+        if position := positions.pop(part, None):
+            with self._transaction():
+                self._write_meta(_PART_POSITIONS, positions)
+                self._store_gap(_describe_key_gap(position, now, r.Reason.KEYS_MOVED))
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
         """Add the differences to a page of keys."""
@@ -211,21 +234,18 @@ class Writer:
         self._store_gap(gap)
         self.new_gaps.append(gap)
 
-    def _store_gap(self, gap: r.Gap) -> None:
-        """Add a gap, or extend an equal one that reaches its start."""
+    def _store_gap(self, gap: r.Gap) -> bool:
+        """Add a gap and return True, or extend an equal one that reaches its start."""
         values = [gap.start_time, gap.end_time, gap.reason.value, " ".join(gap.tables)]
         extend = """UPDATE gaps SET start_time = min(start_time, ?), end_time = max(end_time, ?)
             WHERE reason = ? AND tables = ? AND end_time >= ?"""
-        if not self._connection.execute(extend, [*values, gap.start_time]).rowcount:
-            self._connection.execute("INSERT INTO gaps VALUES (NULL, ?, ?, ?, ?)", values)
-            self._connection.execute("DELETE FROM gaps WHERE id <= last_insert_rowid() - ?", [_MAX_GAPS])
-
-    def _read_meta(self, name: str, kind: Any) -> Any:
-        row = self._connection.execute("SELECT value FROM meta WHERE name = ?", [name]).fetchone()
-        try:
-            return None if row is None else msgspec.json.decode(row[0], type=kind)
-        except msgspec.DecodeError as error:
-            raise sqlite3.DatabaseError(f'"{name}" is damaged: {error}') from None
+        if self._connection.execute(extend, [*values, gap.start_time]).rowcount:
+            return False
+        self._connection.execute("INSERT INTO gaps VALUES (NULL, ?, ?, ?, ?)", values)
+        # The limit is for each reason, so that a busy key cannot displace the gap of an outage.
+        excess = "SELECT id FROM gaps WHERE reason = ? ORDER BY id DESC LIMIT -1 OFFSET ?"
+        self._connection.execute(f"DELETE FROM gaps WHERE id IN ({excess})", [gap.reason.value, _MAX_GAPS])
+        return True
 
     def _write_meta(self, name: str, value: object) -> None:
         self._connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", [name, msgspec.json.encode(value).decode()])
@@ -235,6 +255,45 @@ class Writer:
         self._connection.execute("BEGIN IMMEDIATE")
         with self._connection:
             yield
+
+
+def find_recorded_index(connection: sqlite3.Connection, key: str) -> int:
+    """Return the state index up to which each change of a key is in its rows or in a gap."""
+    parts = _read_meta(connection, _PART_POSITIONS, dict[str, Position]) or {}
+    main = _read_meta(connection, f"position of {r.KV}", Position)
+    return min((at.index for part, at in parts.items() if key.startswith(part)), default=main.index if main else 0)
+
+
+def _read_meta(connection: sqlite3.Connection, name: str, kind: Any) -> Any:
+    row = connection.execute("SELECT value FROM meta WHERE name = ?", [name]).fetchone()
+    try:
+        return None if row is None else msgspec.json.decode(row[0], type=kind)
+    except msgspec.DecodeError as error:
+        raise sqlite3.DatabaseError(f'"{name}" is damaged: {error}') from None
+
+
+def _is_next(row: r.KeyRow, known: r.KeyRow | None, earlier_index: int | None, *, has_all_keys: bool) -> bool:
+    """Return whether `known`, the newest row of a key, has the content that the key had directly before the change in `row`.
+
+    `earlier_index` is from `KeyChanges.earlier`. `has_all_keys`: no row was ever removed, so a key without one did not exist.
+    """
+    if earlier_index is None:
+        return row.action == r.DELETED or (row.action == r.CREATED) == (_summarize(known) is None)
+    if earlier_index == row.state_index:
+        # No reader sees the values within a transaction. It may have deleted the key first, so its action tells nothing.
+        return known is not None or has_all_keys
+    return known is not None and known.state_index == earlier_index
+
+
+def _link(row: r.KeyRow, previous: r.KeyRow | None) -> r.KeyRow:
+    """Return `row` as the version directly after `previous`."""
+    if previous is None or previous.action == r.DELETED:
+        return replace(row, previous_index=0)
+    return replace(row, previous_index=previous.state_index, action=r.DELETED if row.action == r.DELETED else r.MODIFIED)
+
+
+def _describe_key_gap(start: Position, now: int, reason: r.Reason) -> r.Gap:
+    return r.Gap(start_time=min(start.time, now), end_time=now, reason=reason, tables=KEY_TABLES)
 
 
 def _summarize(row: r.Row | None) -> object:
@@ -250,7 +309,7 @@ def _describe_deletion(row: r.Row, index: int) -> r.Row:
     row = replace(row, time=0, state_index=index, action=r.DELETED)
     if isinstance(row, r.CheckRow):
         return replace(row, old_status=row.status, status="", output="")
-    return replace(row, value=None, flags=0) if isinstance(row, r.KeyRow) else row
+    return replace(row, value=None, flags=0, previous_index=None) if isinstance(row, r.KeyRow) else row
 
 
 def _divide(rows: Iterable[r.Row]) -> Iterator[list[r.Row]]:

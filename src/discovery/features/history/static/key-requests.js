@@ -3,7 +3,7 @@ import { read, useLoad, usePoll } from "../../ui/static/core/api.js";
 import { useRef } from "../../ui/static/core/html.js";
 
 const PAGE_ROWS = 20;
-const MAX_GAPS = 50;
+const MAX_GAPS = 10_000;
 
 /** Return the target for a table. Parameters that are null or undefined are omitted. */
 function toTarget(table, params) {
@@ -19,7 +19,8 @@ async function readPage(key, agent, until, cursor, signal) {
   // The older version has the later time if the clock was set back.
   const period = { since: Date.parse(since) > Date.parse(end) ? end : since, until: end };
   const { Rows: gaps } = await read(toTarget("gaps", { agent, ...period, limit: MAX_GAPS }), signal);
-  return { ...page, older, gaps: gaps.filter((gap) => gap.Tables.includes("kv")) };
+  // An overwritten value concerns only its own key, whose next version has `AfterGap`.
+  return { ...page, older, gaps: gaps.filter((gap) => gap.Tables.includes("kv") && gap.Reason !== "overwritten") };
 }
 
 /** Return a query for a page of versions. Only the newest version is polled, without its value, and reloads the first page. */

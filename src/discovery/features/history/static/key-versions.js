@@ -44,7 +44,7 @@ function findExcerpt(version, previous) {
 
 function describeDifference(version, previous, changes) {
   if (!exists(version))
-    return previous ? "The key was deleted. It had this value." : "The key was deleted. Its value is not known.";
+    return exists(previous) ? "The key was deleted. It had this value." : "The key was deleted. Its value is not known.";
   if (!exists(previous))
     return version.Action === "created" ? "The key was created with this value." : "No earlier value is known.";
   const flags = previous.Flags === version.Flags ? "" : ` The flags were ${previous.Flags}.`;
@@ -72,7 +72,9 @@ function Details({ version, previous, isPresent, onRollBack }) {
     </div>`;
 }
 
-function Version({ version, previous, isPresent, isOpen, onToggle, onRollBack }) {
+function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
+  // After a gap, the older version may not be the value that was deleted.
+  const previous = version.AfterGap && !exists(version) ? undefined : older;
   const excerpt = useMemo(() => findExcerpt(version, previous), [version.Index, previous?.Index]);
   return html`
     <li>
@@ -99,10 +101,14 @@ function Versions({ page, entry, params, onRollBack }) {
   function renderVersion(version, position) {
     const isOpen = params.get("version") === String(version.Index);
     const toggle = () => setParams({ version: isOpen ? "" : String(version.Index), ...pin(isOpen) });
+    const next = rows[position + 1] ?? older;
+    const since = next?.Time ?? page.Start;
+    const hasOwnGap = version.AfterGap && !gaps.some((gap) => since < gap.EndTime && gap.EndTime <= version.Time);
     return html`
       ${gapsBefore.get(version)?.map(renderGap)}
-      <${Version} key=${version.Index} version=${version} previous=${rows[position + 1] ?? older} isPresent=${isPresent(version)}
-        isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />`;
+      <${Version} key=${version.Index} version=${version} older=${next} isPresent=${isPresent(version)}
+        isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />
+      ${hasOwnGap && renderGap({ StartTime: since, EndTime: version.Time, Reason: "overwritten" })}`;
   }
   // New versions must not push an open one off the page.
   function pin(isClosing) {
