@@ -1,8 +1,16 @@
 """Tasks that run only on the leader: reconciliation of members, autopilot, and expiry of sessions."""
 
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Final
+
 from discovery.model.commands import Command
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.server.replication.replica import Replica
+
+_MIN_COPY_WAIT_SECONDS: Final = 5.0
+_MAX_COPY_WAIT_SECONDS: Final = 60.0
+_COMPARED_PER_SECOND: Final = 2000
 
 
 async def propose(replica: Replica, command: Command) -> None:
@@ -10,3 +18,29 @@ async def propose(replica: Replica, command: Command) -> None:
     result = await replica.propose(command)
     if isinstance(result, DiscoveryError):
         raise result
+
+
+async def propose_groups(replica: Replica, groups: Iterable[Sequence[Command]]) -> list[str]:
+    """Execute groups of commands in order, and return the errors of refused commands, which do not stop the others.
+
+    Each group is in one log entry, so no reader and no later leader sees a part of it. Raises `NoLeader` and `OutcomeUnknown`.
+    """
+    errors, proposed = [], []
+    for group in groups:
+        try:
+            proposed.append(replica.propose_group(group))
+        except NoLeader:
+            raise
+        except RequestFailed as error:
+            errors.append(error.text)
+    results = await asyncio.gather(*proposed)
+    return errors + [result.text for group in results for result in group if isinstance(result, DiscoveryError)]
+
+
+def choose_copy_wait_ns(length: int) -> int:
+    """Return how long a blocking query of a secondary datacenter may wait for a change of a list with `length` objects.
+
+    The index does not reveal a restore of the primary datacenter between two queries, or a change of the copies. So the whole
+    list is compared after this time, whatever its index is.
+    """
+    return int(min(_MIN_COPY_WAIT_SECONDS + length / _COMPARED_PER_SECOND, _MAX_COPY_WAIT_SECONDS) * 1e9)

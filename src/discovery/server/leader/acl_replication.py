@@ -1,14 +1,19 @@
 """Replication of policies, roles and global tokens from the primary datacenter. It runs on the leader of each other datacenter.
 
-A blocking query on each list of the primary datacenter reports changes. Objects whose hash differs are then read and stored, and
-those that the list no longer has are deleted.
+A blocking query on each list of the primary datacenter reports changes. Each round compares the whole list with the copies, by
+content, because a restore brings back old indexes. It first deletes what the list lacks, so that nothing delays a revocation.
+
+The primary datacenter owns all names and secrets: an object that has the name or the secret of a new copy loses it. Each step
+leaves a state from which any later round can continue, and uses only commands that release 0.2.0 applies in the same way.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
@@ -18,26 +23,20 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.timestamp import Timestamp
 from discovery.server.access.remote_tokens import CallDatacenter
 from discovery.server.replication.replica import Replica
-from discovery.state.acl import AccessControl, content_hash
+from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.store import StateStore
+from discovery.state.tables import with_indexes
 from discovery.tasks import BackgroundTasks, in_batches
 from discovery.telemetry import fields
 
-from . import propose
+from . import choose_copy_wait_ns, propose, propose_groups
 
 _BATCH: Final = 200
-_WAIT: Final = 60 * 10**9
-"""Duration of a blocking query in nanoseconds."""
 _LISTED_PER_SECOND: Final = 20_000
 RETRY_SECONDS: Final = 1.0
 _HIDDEN: Final = "the replication token needs acl:write to read the secrets of tokens"
 
-
-class _Listed(Protocol):
-    @property
-    def hash(self) -> bytes | None: ...
-    @property
-    def modify_index(self) -> int: ...
+T = TypeVar("T")
 
 
 class AclReplicator:
@@ -61,8 +60,10 @@ class AclReplicator:
         self._call = call
         self._log = log
         self._indexes = {"policies": 0, "roles": 0, "tokens": 0}
-        self._stored: dict[str, int] = {}
-        """Modify index in the primary datacenter of each object that this task has stored."""
+        self._queries: dict[str, dict[str, int]] = {}
+        """Index and wait of the next query of each list. Without them, the query returns at once."""
+        self._compared: dict[str, int] = {}
+        """Result of `_identify_pair` by accessor, for the tokens whose copy is current although its hash differs."""
         self._last_success = self._last_error = 0
         self._last_error_message = ""
         self._is_running = False
@@ -89,7 +90,7 @@ class AclReplicator:
             await asyncio.Event().wait()
         tasks = BackgroundTasks()
         self._indexes = dict.fromkeys(self._indexes, 0)
-        self._stored.clear()
+        self._queries.clear()
         self._is_running = True
         try:
             rounds = [self._replicate_policies, self._replicate_roles]
@@ -123,71 +124,154 @@ class AclReplicator:
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
     def _query(self, kind: str) -> dict[str, Any]:
-        """Return the fields of a blocking query that waits for the next change of a list."""
-        return {**self._request(), "min_query_index": self._indexes[kind], "max_query_time": _WAIT}
+        """Return the fields of a query that waits for the next change of a list, unless the last round has failed."""
+        return {**self._request(), **self._queries.pop(kind, {})}
 
     def _request(self) -> dict[str, Any]:
         return {"datacenter": self._primary, "token": self._options.tokens.replication}
 
+    def _finish(self, kind: str, index: int, length: int, errors: Sequence[str]) -> None:
+        if errors:
+            raise RequestFailed(f"some {kind} were not copied: {errors[0]}")
+        self._indexes[kind] = index
+        self._queries[kind] = {"min_query_index": index, "max_query_time": choose_copy_wait_ns(length)}
+
     async def _replicate_policies(self) -> None:
         listed = await self._call(self._primary, methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies")))
         remote = {policy.id: policy for policy in listed.policies or ()}
-        acl = await self._read_state()
-        local = {policy.id: policy.hash for policy in acl.policies.rows.values()}
-        for batch in self._find_changes(remote, local):
-            request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
-            reply = await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)
-            await propose(self._replica, AclSet(policies=reply.policies or []))
+        local = dict((await self._read_state()).policies.rows)
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(policies=ids))
-        self._finish("policies", listed.index, remote)
+        errors = []
+        for batch in _split([key for key, stub in remote.items() if not _is_current_policy(local.get(key), stub)]):
+            request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
+            policies = (await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
+            acl = await self._read_state()
+            changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
+            writes = _free_names(changed, acl.find_policy)
+            errors += await propose_groups(self._replica, ([AclSet(policies=[policy])] for policy in writes))
+        self._finish("policies", listed.index, len(remote), errors)
 
     async def _replicate_roles(self) -> None:
         listed = await self._call(self._primary, methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles")))
-        remote = {role.id: role for role in listed.roles or ()}
-        acl = await self._read_state()
-        local = {role.id: role.hash for role in acl.roles.rows.values()}
-        for batch in self._find_changes(remote, local):
-            await propose(self._replica, AclSet(roles=[remote[role_id] for role_id in batch]))
+        remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
+        local = dict((await self._read_state()).roles.rows)
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(roles=ids))
-        self._finish("roles", listed.index, remote)
+        errors = []
+        for batch in _split([role for key, role in remote.items() if not _is_equal(local.get(key), role)]):
+            writes = _free_names(batch, (await self._read_state()).find_role)
+            errors += await propose_groups(self._replica, ([AclSet(roles=[role])] for role in writes))
+        self._finish("roles", listed.index, len(remote), errors)
 
     async def _replicate_tokens(self) -> None:
         request = a.TokenListRequest(include_global=True, **self._query("tokens"))
         listed = await self._call(self._primary, methods.ACL_TOKEN_LIST, request)
         remote = {token.accessor_id: token for token in listed.tokens or () if token.accessor_id}
-        acl = await self._read_state()
-        rows = [row for row in acl.tokens.rows.values() if not row.local]
-        local = {row.accessor: content_hash(row) async for batch in in_batches(rows) for row in batch}
-        for batch in self._find_changes(remote, local):
-            reply = await self._call(
-                self._primary, methods.ACL_TOKEN_BATCH_READ, a.TokenBatchReadRequest(accessor_ids=batch, **self._request())
-            )
-            if reply.redacted:
-                raise RequestFailed(_HIDDEN)
-            await propose(self._replica, AclSet(tokens=[a.build_token_row(token) for token in reply.tokens or ()]))
+        local = {row.accessor: row for row in (await self._read_state()).tokens.rows.values() if not row.local}
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(tokens=ids))
-        self._finish("tokens", listed.index, remote)
+        self._compared = {key: pair for key, pair in self._compared.items() if key in remote}
+        stubs = [stub for key, stub in remote.items() if key in local]
+        changed = [stub.accessor_id async for batch in in_batches(stubs) for stub in batch if not self._is_current(local, stub)]
+        errors = []
+        # New tokens come last, because changes may revoke permissions.
+        for batch in _split([*changed, *(key for key in remote if key not in local)]):
+            errors += await self._copy_tokens(batch)
         # Each change sends the whole list, so there are fewer rounds if it is long.
         await asyncio.sleep(len(remote) / _LISTED_PER_SECOND)
+        self._finish("tokens", listed.index, len(remote), errors)
+
+    def _is_current(self, local: dict[str, a.TokenRow], stub: a.AclTokenStub) -> bool:
+        own_hash = content_hash(local[stub.accessor_id])
+        return own_hash == stub.hash or self._compared.get(stub.accessor_id) == _identify_pair(stub, own_hash)
+
+    async def _copy_tokens(self, accessors: list[str]) -> list[str]:
+        """Read and store tokens. Return the errors of those that were not stored."""
+        request = a.TokenBatchReadRequest(accessor_ids=accessors, **self._request())
+        reply = await self._call(self._primary, methods.ACL_TOKEN_BATCH_READ, request)
+        acl = await self._read_state()
+        # An accessor may have passed to a local token since the list was read.
+        originals = [token for token in reply.tokens or () if not token.local]
+        rows = {token.accessor_id: a.build_token_row(token) for token in originals}
+        if reply.redacted:
+            rows = dict(_add_known_secrets(rows.values(), acl))
+        outdated = [[AclDelete(tokens=[key])] for key in accessors if key not in rows and _is_global(acl.tokens.rows.get(key))]
+        changed = [row for key, row in rows.items() if not _is_equal(acl.tokens.rows.get(key), row)]
+        deletions = [deletion for row in changed for deletion in self._delete_colliding(row, acl)]
+        errors = await propose_groups(self._replica, [*outdated, *deletions, *([AclSet(tokens=[row])] for row in changed)])
+        stored = (await self._read_state()).tokens.rows
+        for token in originals:
+            row = rows.get(token.accessor_id)
+            if row is not None and _is_equal(stored.get(row.accessor), row) and (own_hash := content_hash(row)) != token.hash:
+                self._compared[row.accessor] = _identify_pair(token, own_hash)
+        return [_HIDDEN, *errors] if reply.redacted else errors
+
+    def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command]]:
+        """Return the deletion of another token with the secret of `copy`. A global one returns with its new secret."""
+        holder = acl.find_token(copy.secret)
+        for row in {each.accessor: each for each in (holder, acl.tokens.rows.get(copy.accessor)) if each}.values():
+            if row.local:
+                self._log.warning(
+                    "replacing a local token by a token of the primary datacenter that has the same secret or accessor;"
+                    " create a new local token if it is still needed",
+                    extra=fields(accessor=row.accessor, description=row.description, global_accessor=copy.accessor),
+                )
+        return [[AclDelete(tokens=[holder.accessor])]] if holder is not None and holder.accessor != copy.accessor else []
 
     async def _read_state(self) -> AccessControl:
         await self._replica.finish_entry()
         return self._store.acl
 
-    def _find_changes(self, remote: Mapping[str, _Listed], local: Mapping[str, bytes | None]) -> Iterable[list[str]]:
-        """Return the ids of new and changed objects in batches.
-
-        Real Consul servers compute other hashes for tokens, so the index of the last change decides about those stored before.
-        """
-        changed = [key for key, row in remote.items() if local.get(key) != row.hash and self._stored.get(key) != row.modify_index]
-        return [changed[start : start + _BATCH] for start in range(0, len(changed), _BATCH)]
-
-    def _finish(self, kind: str, index: int, remote: Mapping[str, _Listed]) -> None:
-        """Wait for changes after `index` in the next round. A lower index than before means that the primary was restored."""
-        self._stored |= {key: row.modify_index for key, row in remote.items()}
-        self._indexes[kind] = index if index >= self._indexes[kind] else 0
-
     async def _delete(self, keys: Iterable[str], make_command: Callable[[list[str]], Command]) -> None:
-        deleted: Sequence[str] = sorted(keys)
-        for start in range(0, len(deleted), _BATCH):
-            await propose(self._replica, make_command(list(deleted[start : start + _BATCH])))
+        for batch in _split(sorted(keys)):
+            await propose(self._replica, make_command(batch))
+
+
+def _split(items: list[T]) -> list[list[T]]:
+    return [items[start : start + _BATCH] for start in range(0, len(items), _BATCH)]
+
+
+def _is_equal(copy: a.AclPolicy | a.AclRole | a.TokenRow | None, original: a.AclPolicy | a.AclRole | a.TokenRow) -> bool:
+    return copy is not None and with_indexes(copy, original.create_index, original.modify_index) == original
+
+
+def _is_global(token: a.TokenRow | None) -> bool:
+    return token is not None and not token.local
+
+
+def _is_current_policy(copy: a.AclPolicy | None, stub: a.AclPolicyStub) -> bool:
+    """Return whether a policy need not be read. Consul's hash is the same if text moves from one field to the next."""
+    names = ("hash", "name", "description", "datacenters")
+    return copy is not None and bool(stub.hash) and all(getattr(copy, name) == getattr(stub, name) for name in names)
+
+
+def _without_link_names(role: a.AclRole) -> a.AclRole:
+    return replace(role, policies=[a.AclLink(link.id) for link in role.policies or ()] or None)
+
+
+def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None]) -> list[Linked]:
+    """Return `copies`, preceded by the stored rows that have their names, under names that no client can choose.
+
+    Such a row keeps its effect, which may be a denial, until its own new version is stored.
+    """
+    renamed = []
+    for copy in copies:
+        holder = find_by_name(copy.name)
+        if holder is not None and holder.id != copy.id:
+            renamed.append(replace(holder, name=f"renamed {holder.id}"))
+    return renamed + list(copies)
+
+
+def _add_known_secrets(hidden: Iterable[a.TokenRow], acl: AccessControl) -> Iterator[tuple[str, a.TokenRow]]:
+    """Yield the tokens that were copied before, by accessor. A token keeps its secret from its creation on."""
+    for row in hidden:
+        if (copy := acl.tokens.rows.get(row.accessor)) is not None and not copy.local and copy.created == row.created:
+            yield row.accessor, replace(row, secret=copy.secret)
+
+
+def _identify_pair(original: a.AclToken | a.AclTokenStub, own_hash: bytes) -> int:
+    """Return a number that changes with a token of the primary datacenter, and with its copy.
+
+    Consul's hash lacks the secret, for which the time of creation stands. All hashes include links to deleted policies and roles,
+    which a copy does not get, and which a restore makes valid again.
+    """
+    links = (link.id for link in (*(original.policies or ()), *(original.roles or ())))
+    return hash((own_hash, original.hash, original.modify_index, int(original.create_time), *links))

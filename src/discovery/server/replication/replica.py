@@ -405,20 +405,29 @@ class Replica:
         self._schedule()
         return waiter
 
+    def propose_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
+        """Propose commands that need no capability in one block. If the call raises, none was proposed."""
+        waiter = self._add_group(commands)
+        self._schedule()
+        return waiter
+
     def propose_keys(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
         """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
-        if not self.is_leader:
-            raise NoLeader
-        if self.space.is_low or self.space.is_full:
-            for command in commands:
-                self._check_space(command)
-        waiter = self._proposals.add_group(commands)
+        waiter = self._add_group(commands)
         if len(commands) == 1 and not self._scheduled and self._raft.applied_index == self._raft.last_index:
             # The caller has found no other write, and none is in progress. Another loop iteration would only add latency.
             self._run_once()
         else:
             self._schedule()
         return waiter
+
+    def _add_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
+        if not self.is_leader:
+            raise NoLeader
+        if self.space.is_low or self.space.is_full:
+            for command in commands:
+                self._check_space(command)
+        return self._proposals.add_group(commands)
 
     def _check_space(self, command: c.Command) -> None:
         """Refuse a command for which there is no space. Raise `NoLeader` if another server can take over and execute it."""
