@@ -15,6 +15,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
+from discovery.server.leader import choose_copy_wait_ns, propose_groups
 from discovery.telemetry import fields
 
 from .entry_changes import LOCAL_KIND, describe_intention, find_local_only, find_lost_intentions, plan_changes
@@ -31,8 +32,9 @@ class EntryReplicator:
         self._primary = primary
         self._replica = server.replica
         self._store = server.store
-        self._datacenter = server.options.datacenter
         self._log = server.log
+        self._length = 0
+        """Number of entries and intentions in the last reply."""
         self._start_lock = asyncio.Lock()
         """Prevents a local write between the comparison with the primary datacenter and the start."""
 
@@ -82,6 +84,7 @@ class EntryReplicator:
 
     async def _replicate(self, index: int) -> int:
         remote = await self._read_remote(index)
+        self._length = len(remote.entries) + len(remote.intentions)
         async with self._start_lock:
             if not self._has_started():
                 await self._start(remote)
@@ -93,24 +96,20 @@ class EntryReplicator:
             )
         await self._apply(remote)
         # Each change sends the whole lists, so there are fewer rounds if they are long.
-        await asyncio.sleep((len(remote.entries) + len(remote.intentions)) / _LISTED_PER_SECOND)
+        await asyncio.sleep(self._length / _LISTED_PER_SECOND)
         return remote.index
 
     async def _apply(self, remote: MeshConfiguration) -> None:
-        """Store `remote`. Repeat refused changes while they become fewer, because an entry may depend on another one."""
-        refused: list[str] = []
-        while commands := await asyncio.to_thread(plan_changes, await self._read_local(), remote, self._datacenter):
-            # Commands that are proposed together share a log entry, up to its size. So no reader sees a part of the change.
-            results = await asyncio.gather(*map(self._replica.propose, commands))
-            before, refused = refused, [result.text for result in results if isinstance(result, DiscoveryError)]
-            if not refused:
-                return
-            if before and len(refused) >= len(before):
-                raise RequestFailed(f"delete these entries in the primary datacenter and write them again: {_summarize(refused)}")
+        """Store all of `remote` that can be stored. Raises `RequestFailed` for the rest."""
+        plan = await asyncio.to_thread(plan_changes, self._store.schema, await self._read_local(), remote, self._primary.name)
+        if errors := await propose_groups(self._replica, plan.groups):
+            raise RequestFailed(_summarize(errors))
+        if plan.refused:
+            raise RequestFailed(f"correct or delete these entries in the primary datacenter: {_summarize(plan.refused)}")
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
         self._replica.hooks.require_capability(ENTRY_REPLICATION)
-        return await self._primary.read(INTERNAL_MESH_CONFIGURATION, index)
+        return await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))
 
     async def _read_local(self) -> MeshConfiguration:
         await self._replica.finish_entry()

@@ -45,9 +45,9 @@ class PrimaryDatacenter:
         """Execute a request with the replication token."""
         return await self.forward(method, replace(request, token=self._tokens.replication))
 
-    async def read(self, method: Method[DCSpecificRequest, Reply], index: int = 0) -> Reply:
-        """Execute a query that waits up to a minute for a change after `index`."""
-        return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=_WAIT_NS))
+    async def read(self, method: Method[DCSpecificRequest, Reply], index: int = 0, wait_ns: int = _WAIT_NS) -> Reply:
+        """Execute a query that waits for a change after `index`, at most for a minute."""
+        return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=min(wait_ns, _WAIT_NS)))
 
     async def follow(self, update: Callable[[int], Awaitable[int]], warning: str) -> NoReturn:
         """Repeat `update`, which takes and returns the index of a query. Log `warning` regularly while it fails."""
