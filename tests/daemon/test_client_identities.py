@@ -1,6 +1,7 @@
 """Permissions on client agents: one question for each token, changes, outages and expired tokens."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -9,16 +10,22 @@ from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.daemon.client_identities import ClientIdentityResolver
 from discovery.model.acl import Permissions, PermissionsRequest, PolicyText
-from discovery.model.errors import NoServers
+from discovery.model.errors import NoLeader, NoServers
 
 
 class Servers:
-    """Servers with the rules of each token. `change` ends all blocking queries."""
+    """Servers with the rules of each token. `change` ends all blocking queries.
+
+    `lagging` is the state of the server that answers stale reads, if it is behind.
+    """
 
     def __init__(self) -> None:
         self.rules: dict[str, str] = {"web": 'service "web" { policy = "write" }'}
         self.expires_at = 0.0
         self.is_reachable = True
+        self.has_leader = True
+        self.lagging: Servers | None = None
+        self.last_contact = 0
         self.index = 5
         self.requests: list[PermissionsRequest] = []
         self._changed = asyncio.Event()
@@ -27,11 +34,20 @@ class Servers:
         self.requests.append(request)
         if not self.is_reachable:
             raise NoServers
+        if request.allow_stale and self.lagging:
+            return await self.lagging.read(request)
+        if not (request.allow_stale or self.has_leader):
+            raise NoLeader
         if request.token not in self.rules:
             return Permissions(index=self.index)
         policies = [PolicyText("p", self.rules[request.token])]
         return Permissions(
-            index=self.index, found=True, accessor_id="a", expiration_time=int(self.expires_at * 1e9), policies=policies
+            index=self.index,
+            last_contact=self.last_contact,
+            found=True,
+            accessor_id="a",
+            expiration_time=int(self.expires_at * 1e9),
+            policies=policies,
         )
 
     async def wait(self, request: PermissionsRequest) -> Permissions:
@@ -90,9 +106,53 @@ async def test_unknown_token_is_checked_with_the_leader_and_not_remembered() -> 
     resolver = create(servers, Clock())
     with pytest.raises(TokenUnknown):
         await resolver.resolve("new")
-    assert [request.allow_stale for request in servers.requests] == [True, False]
+    assert [request.allow_stale for request in servers.requests] == [False]
     servers.rules["new"] = ""
     assert (await resolver.resolve("new")).accessor_id == "a"
+    await resolver.close()
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_lagging_server_does_not_confirm_a_deleted_token(is_known: bool) -> None:
+    servers = Servers()
+    servers.lagging = Servers()
+    resolver = create(servers, Clock())
+    if is_known:
+        await resolver.resolve("web")
+        await run_tasks()
+    del servers.rules["web"]
+    servers.change()
+    await run_tasks()
+    with pytest.raises(TokenUnknown):
+        await resolver.resolve("web")
+    await resolver.close()
+
+
+@pytest.mark.parametrize(
+    ("policy", "age", "is_accepted"), [("extend-cache", 3600, True), ("deny", 29, True), ("deny", 31, False)]
+)
+async def test_down_policy_decides_about_replies_without_a_leader(policy: str, age: int, is_accepted: bool) -> None:
+    servers = Servers()
+    servers.has_leader, servers.last_contact = False, age * 10**9
+    resolver = create(servers, Clock(), down_policy=policy)
+    with nullcontext() if is_accepted else pytest.raises(PermissionDenied):
+        assert may_write(await resolver.resolve("web"))
+    await resolver.close()
+
+
+@pytest.mark.parametrize("stored_index", [5, 7])
+@pytest.mark.parametrize("stored_rules", [{}, {"web": ""}])
+async def test_later_permissions_apply_without_a_leader(stored_index: int, stored_rules: dict[str, str]) -> None:
+    servers, clock = Servers(), Clock()
+    resolver = create(servers, clock)
+    await resolver.resolve("web")
+    # The token is not used for so long that its changes are no longer followed.
+    clock.now += 3600
+    servers.change()
+    await run_tasks()
+    servers.has_leader, servers.index, servers.rules = False, stored_index, stored_rules
+    with pytest.raises(PermissionDenied) if stored_index > 6 and not stored_rules else nullcontext():
+        assert may_write(await resolver.resolve("web")) == (stored_index < 6)
     await resolver.close()
 
 

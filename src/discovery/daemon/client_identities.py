@@ -1,8 +1,9 @@
 """Permissions on client agents: a server is queried once for each token, and then reports every change.
 
 For each token in use, a blocking query waits at a server. So a deleted token or a changed policy takes effect within a second.
-While no server can be reached, `acl.down_policy` decides. Unless it is `allow`, it never accepts a token that no server has
-confirmed before.
+Only a reply in the default consistency mode confirms a token: a server that does not keep up with the leader forwards such a
+query, or fails it. While no server confirms a token, `acl.down_policy` decides. Unless it is `allow`, it never accepts a token
+that no server has returned before.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ class _Known:
         self.update(identity, reply, now)
         self.used_at = now
         self.is_connected = True
-        """Whether the last query for changes has reached a server."""
+        """Whether the last query was confirmed."""
         self.task: asyncio.Task[None] | None = None
         """Task that waits for changes, or None if the token was not used recently."""
 
@@ -126,6 +127,12 @@ class ClientIdentityResolver:
 
         return cancel
 
+    def forget_all(self) -> None:
+        """Look up each token again before its next use."""
+        for secret in list(self._known):
+            self._forget(secret)
+            self._notify(secret)
+
     def _notify(self, secret: str) -> None:
         for callback in list(self._listeners.pop(secret, ())):
             callback()
@@ -159,40 +166,48 @@ class ClientIdentityResolver:
             lookup.exception()
 
     async def _look_up(self, secret: str) -> Identity:
-        request = PermissionsRequest(datacenter=self._datacenter, token=secret, allow_stale=True)
-        try:
-            reply = await self._read(request)
-            if not reply.found:
-                # A server that lags behind may not know a new token yet, but the leader does.
-                reply = await self._read(PermissionsRequest(datacenter=self._datacenter, token=secret))
-        except DiscoveryError as error:
-            if is_refusal(error):
-                self._forget(secret)
-                raise
-            self._last_error = error.text
-            known = self._known.get(secret)
-            if known is not None:
-                known.is_connected = False
-                self._follow(secret, known)
-            return self._decide(known)
+        reply = await self._ask(secret, allow_stale=False)
+        if reply is None:
+            return await self._look_up_without_leader(secret)
         if not reply.found:
             self._forget(secret)
             if self._options.report_only:
                 return self._identify(Permissions(accessor_id=UNKNOWN_ACCESSOR))
             raise TokenUnknown
-        return self._store(secret, reply)
+        return self._use(secret, self._store(secret, reply, self._clock()), is_connected=True)
 
-    def _store(self, secret: str, reply: Permissions) -> Identity:
-        identity, now = self._identify(reply), self._clock()
-        known = self._known.get(secret)
-        if known is None:
-            known = self._known[secret] = _Known(identity, reply, now)
-            if len(self._known) > _CAPACITY:
-                self._forget(next(iter(self._known)))
-        else:
-            known.update(identity, reply, now)
-            known.is_connected, known.used_at = True, now
-        self._follow(secret, known)
+    async def _look_up_without_leader(self, secret: str) -> Identity:
+        """Apply `acl.down_policy` to the later of the cached permissions and those that any server has stored."""
+        reply, known = await self._ask(secret, allow_stale=True), self._known.get(secret)
+        if reply is not None and (known is None or reply.index >= known.index):
+            if not reply.found:
+                self._forget(secret)
+                return self._decide(None)
+            known = self._store(secret, reply, self._clock() - reply.last_contact / 1e9)
+        return self._decide(None) if known is None else self._use(secret, known, is_connected=False)
+
+    async def _ask(self, secret: str, *, allow_stale: bool) -> Permissions | None:
+        """Return the reply of a server, or None if the call fails. Raises `DiscoveryError` if the server refuses the token."""
+        try:
+            return await self._read(PermissionsRequest(datacenter=self._datacenter, token=secret, allow_stale=allow_stale))
+        except DiscoveryError as error:
+            if is_refusal(error):
+                self._forget(secret)
+                raise
+            self._last_error = error.text
+            return None
+
+    def _store(self, secret: str, reply: Permissions, confirmed_at: float) -> _Known:
+        known = self._known[secret] = _Known(self._identify(reply), reply, confirmed_at)
+        if len(self._known) > _CAPACITY:
+            self._forget(next(iter(self._known)))
+        return known
+
+    def _use(self, secret: str, known: _Known, *, is_connected: bool) -> Identity:
+        """Follow the changes of a token, and return its identity."""
+        known.is_connected, known.used_at = is_connected, self._clock()
+        if known.task is None:
+            known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
         return self._decide(known)
 
     def _identify(self, reply: Permissions) -> Identity:
@@ -206,10 +221,6 @@ class ClientIdentityResolver:
         known = self._known.pop(secret, None)
         if known is not None:
             cancel_task(known.task)
-
-    def _follow(self, secret: str, known: _Known) -> None:
-        if known.task is None:
-            known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
 
     async def _receive_changes(self, secret: str, known: _Known) -> None:
         """Keep the permissions of a token up to date while it is in use."""
@@ -254,7 +265,6 @@ class ClientIdentityResolver:
         request = PermissionsRequest(
             datacenter=self._datacenter,
             token=secret,
-            allow_stale=True,
             min_query_index=max(1, known.index) if known.is_connected else 0,
             max_query_time=int(wait_seconds * 1e9),
         )

@@ -47,6 +47,7 @@ async def read_permissions(call: Call, request: PermissionsRequest) -> Permissio
         policies = (await call(methods.ACL_POLICY_RESOLVE, PolicyBatchRequest(policy_ids=_ids(links), **options))).policies or []
     return Permissions(
         index=reply.index,
+        last_contact=reply.last_contact,
         found=True,
         accessor_id=token.accessor_id,
         description=token.description,

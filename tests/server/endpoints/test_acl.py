@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,11 @@ from discovery.acl import syntax
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, TokenUnknown
 from discovery.acl.rules import InvalidRules
 from discovery.acl.settings import AccessOptions
+from discovery.daemon.client_identities import ClientIdentityResolver
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.hcl import Table
 from discovery.server.leader import access
 from tests.server.rig import Node, start_cluster, wait_until
@@ -146,6 +148,36 @@ async def test_client_agents_learn_at_once_that_permissions_change(tmp_path: Pat
         await wait_until(lambda: node.server.blocking_queries.waiting, "the query to wait")
         await node.call(methods.ACL_TOKEN_DELETE, a.TokenDeleteRequest(token_id=token.accessor_id, token=SECRET))
         assert not (await waiting).found
+
+
+async def test_deleted_token_is_refused_although_the_follower_is_cut_off(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, access=MANAGED, rpc_hold_time=2) as cluster:
+        token = await create_token(await cluster.leader())
+        await cluster.wait_for_replication()
+        follower, other = await cluster.followers()
+        servers = [follower]
+
+        async def call(request: a.PermissionsRequest) -> a.Permissions:
+            try:
+                return await servers[-1].server.call(methods.ACL_PERMISSIONS, request)
+            except NoLeader:
+                servers.append(other)
+                raise
+
+        # The query must end because of the fault, not after its wait time.
+        resolver = ClientIdentityResolver(replace(ENABLED, cache_ttl=600), datacenter="dc1", read=call, wait=call)
+        try:
+            await resolver.resolve(token.secret_id)
+            await wait_until(lambda: follower.server.blocking_queries.waiting, "the query to wait at the follower")
+            changes: list[None] = []
+            resolver.on_change(token.secret_id, partial(changes.append, None))
+            with follower.isolated():
+                await other.call(methods.ACL_TOKEN_DELETE, a.TokenDeleteRequest(token_id=token.accessor_id, token=SECRET))
+                await wait_until(lambda: changes, "the deletion to reach the resolver")
+                with pytest.raises(TokenUnknown):
+                    await resolver.resolve(token.secret_id)
+        finally:
+            await resolver.close()
 
 
 async def test_agents_resolve_only_the_policies_of_their_caller(tmp_path: Path) -> None:

@@ -228,7 +228,8 @@ class Dispatcher:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
-        if endpoint.read and _waits_in_default_mode(request):
+        # Each client agent waits for the permissions of its tokens, which would be too many queries for the leader alone.
+        if (endpoint.read or method == methods.ACL_PERMISSIONS) and _waits_in_default_mode(request):
             return await self._execute_blocking(method, request)
         if self._replica.leader_ready:
             try:
