@@ -5,9 +5,11 @@ from itertools import product
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.features.ranges.backups.restore import WAIT_SECONDS, _add_staged
 from discovery.features.ranges.logic import actions, declarations, status
+from discovery.features.ranges.logic.placement import choose_new_leader
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
@@ -411,6 +413,19 @@ def test_new_servers_get_their_share_of_replicas_and_leaders() -> None:
     assert max(leaders.values()) - min(leaders[name] for name in model.servers) <= 2
     assert model.events.count("adding replica to range for balance") == 24
     check_final_placement(model)
+
+
+def test_balancing_returns_no_leadership_to_an_outdated_replica() -> None:
+    model = start("abc", "a/", "b/", "c/")
+    for row in model.table.ranges:
+        model.groups[row.id].leader = next(each.id for each in row.replicas if each.server == "s1")
+    model.report()
+    chosen = choose_new_leader(model.survey)
+    assert chosen is not None
+    outdated = [each.id for each in model.list_replicas() if each.server == chosen[1].server]
+    model.reports |= {each: replace(model.reports[each], is_outdated=True) for each in outdated}
+    assert choose_new_leader(model.survey) is None
+    assert get_state(model) == f"waiting for {chosen[1].server}"
 
 
 # --- Random faults and requests ---

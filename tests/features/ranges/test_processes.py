@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import signal
 import socket
 import ssl
 import uuid
@@ -20,7 +21,7 @@ from discovery.features.ranges.process.addresses import raft_id
 from discovery.features.ranges.process.calls import bind_method
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema.backups import CLOSE_VIEW, HOLD_VIEW, OPEN_VIEW, READ_VIEW
-from discovery.features.ranges.schema.leader import HAND_OVER
+from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, HAND_OVER
 from discovery.features.ranges.schema.routing import RAISE_INDEX
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader
@@ -243,6 +244,65 @@ def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureClust
     until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the refusal of the token")
 
 
+def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: SecureCluster) -> None:
+    (client,) = cluster.clients
+    range_id = cluster.wait_until_healthy(PREFIX)["ID"]
+    rules = f'key_prefix "{PREFIX}" {{ policy = "write" }}'
+    policy = until(lambda: client.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules}), "a policy")
+
+    def create_token(agent: Agent) -> Any:
+        return until(lambda: agent.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}), "a token")
+
+    def put(token: Any) -> int:
+        return client.status_of("PUT", f"/v1/kv/{PREFIX}stopped?token={token['SecretID']}", b"")[0]
+
+    old = create_token(client)
+    session = until(lambda: client.http("PUT", "/v1/session/create", {"Checks": [], "LockDelay": "0s"}), "a session")["ID"]
+    until(lambda: client.put(f"{PREFIX}held?acquire={session}", b""), "the lock")
+    until(lambda: put(old) == 200, "a write with the token")
+    stopped = cluster.find_range_leader(PREFIX)
+    healthy = next(each for each in cluster.servers if each is not stopped)
+    address = list_process_addresses(cluster)[cluster.servers.index(stopped)]
+    tls = TlsOptions(
+        ca_file=cluster.authority.file, cert_file=cluster.client_pair[0], key_file=cluster.client_pair[1], verify_outgoing=True
+    )
+
+    with asyncio.Runner() as runner:
+        # A stopped server passes no new connections to its process, so this one must exist before.
+        pool = RpcPool(Dialer(Tls(tls)))
+
+        def read_stale() -> str:
+            request = KeyRequest(key=PREFIX + "stopped", token=old["SecretID"], allow_stale=True)
+            try:
+                return str(runner.run(pool.call(address, bind_method(methods.KVS_GET, range_id), request, TIMEOUT_SECONDS)))
+            except RpcError as error:
+                return error.text
+
+        until(lambda: "DirEntry(" in read_stale(), "a stale read beside the server")
+        stopped.signal(signal.SIGSTOP)
+        try:
+            until(
+                lambda: healthy.status_of("DELETE", f"/v1/acl/token/{old['AccessorID']}")[0] < 500, "the deletion", SETTLE_SECONDS
+            )
+            until(lambda: healthy.http("PUT", f"/v1/session/destroy/{session}"), "the end of the session")
+            new = create_token(healthy)
+            until(lambda: put(old) == 403, "the refusal of the deleted token", SETTLE_SECONDS)
+            until(lambda: put(new) == 200, "a write with the new token", SETTLE_SECONDS)
+            until(lambda: not client.http("GET", f"/v1/kv/{PREFIX}held")[0].get("Session"), "the release of the lock")
+            until(lambda: healthy.http("GET", "/v1/operator/range/list")["Ranges"][0]["Leader"], "the leader in the list")
+            until(lambda: "does not know the present tokens" in read_stale(), "the refusal of stale reads")
+        finally:
+            stopped.signal(signal.SIGCONT)
+
+        def is_serving_again() -> bool:
+            outcome = read_stale()
+            assert "DirEntry(" not in outcome
+            return "ACL not found" in outcome
+
+        until(is_serving_again, "the replica to serve again", SETTLE_SECONDS)
+        runner.run(pool.close())
+
+
 def test_process_requires_tls(cluster: SecureCluster) -> None:
     def is_refusal_logged() -> bool:
         with pytest.raises(NoLeader, match=r"range .* has no leader"):
@@ -323,7 +383,7 @@ def test_no_method_of_ranges_is_open_to_a_client_agent_or_a_stranger(cluster: Se
     calls = [(each, {"Datacenter": "dc1", "Token": MANAGEMENT if each.servers_only else ""}) for each in sorted(attacked)]
     if is_process:
         calls = [(bind_method(method, range_id), request) for method, request in calls]
-        calls += [(each, {"Token": MANAGEMENT}) for each in (READ_VIEW, HOLD_VIEW, CLOSE_VIEW)]
+        calls += [(each, {"Token": MANAGEMENT}) for each in (READ_VIEW, HOLD_VIEW, CLOSE_VIEW, CONFIRMATION_AGE)]
     ports = [Address(f"{server.address}:{SERVER_PORT}") for server in cluster.servers]
 
     def are_refused(address: Address) -> bool:

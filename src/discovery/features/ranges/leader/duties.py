@@ -34,6 +34,7 @@ def install(group: RangeGroup) -> None:
     moves.install(link, lambda: host.table, host.wait_for_table)
     link.add_duty("recovery", partial(_reconcile, group, link))
     link.add_duty("membership", members.follow_table)
+    link.add_duty("outdated server", members.hand_over_if_outdated)
     link.add_duty("sessions", partial(_follow_sessions, group, link))
     link.add_duty("size limit", partial(_follow_max_size, group))
     link.add_duty("split point", split_point.update)

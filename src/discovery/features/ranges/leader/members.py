@@ -45,6 +45,7 @@ class Members:
             keys=len(store.kv.rows),
             size=store.feature(State).size,
             write_rate=self._measure_write_rate(),
+            is_outdated=self._group.is_outdated,
         )
 
     def _measure_write_rate(self) -> float:
@@ -67,6 +68,15 @@ class Members:
     async def hand_over(self, request: HandOverRequest) -> Empty:
         await self._replica.transfer_leadership(raft_id(request.replica_id))
         return Empty()
+
+    async def hand_over_if_outdated(self) -> None:
+        """Wait until the server is outdated, and transfer the leadership if another voter is not. Raises `DiscoveryError`."""
+        await self._group.host.server_check.is_outdated.wait()
+        if voters := self._group.list_fresher_voters():
+            successor = max(voters, key=lambda voter: self._replica.follower_state(voter)[0])
+            self._group.log.info("transferring leadership of range, the server is outdated", extra=fields(to=successor))
+            await self._replica.transfer_leadership(successor)
+        await asyncio.sleep(_CHECK_SECONDS)
 
     async def follow_table(self) -> None:
         """Make the next change of the configuration, or wait until one may be due. Raises `DiscoveryError`."""

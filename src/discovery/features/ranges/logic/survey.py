@@ -91,8 +91,11 @@ class RangeView:
         """Raft configuration by replica id."""
 
     def _list_members(self) -> list[MemberReport]:
-        """Return the leader's configuration, or else the newest known one. Only a replica that reports counts as healthy."""
-        reporting = {each.id for each in self.reports}
+        """Return the leader's configuration, or else the newest known one.
+
+        Only a replica that reports counts as healthy. An outdated one does not, or balancing would make it the leader again.
+        """
+        reporting = {each.id for each in self.reports if not each.is_outdated}
         source = self.leader or self.find_longest_log()
         if source is None or not source.members:
             return [MemberReport(id=each.id, voter=True) for each in self.row.replicas if each.started]

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from typing import Any, NoReturn, Protocol
 from discovery.acl.resolver import Identities
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
-from discovery.model.identifiers import Address
+from discovery.model.identifiers import Address, ServerId, join_child_address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
@@ -39,6 +40,7 @@ from .calls import PROBE, PROBE_WAIT_SECONDS
 from .group_client import GroupClient
 from .measurements import Meter
 from .messages import Settings
+from .server_check import ServerCheck
 
 
 class Host(Protocol):
@@ -47,6 +49,7 @@ class Host(Protocol):
     settings: Settings
     dialer: Dialer
     groups: GroupClient
+    server_check: ServerCheck
     table: RangeTable
     """Range table as the own server knows it, which may be outdated."""
     servers: Mapping[str, Address]
@@ -82,6 +85,31 @@ class RangeGroup(GroupContext):
         """Whether this is the survivor of a recovery, and may still own keys that another group serves."""
         row = None if self.is_reconciled else self.host.table.find_range(self.range_id)
         return row is not None and row.recovery == self.replica_id and not row.phase
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether other replicas must serve the requests, because their servers know later tokens and sessions."""
+        return self.host.server_check.is_outdated.is_set() and bool(self.list_fresher_voters())
+
+    def list_fresher_voters(self) -> list[ServerId]:
+        """Return the voters whose servers are fresher. A leader omits silent ones: the range would otherwise be unavailable."""
+        replica, fresher = self.replica, self.host.server_check.freshness.list_fresher(time.monotonic())
+        return [
+            voter
+            for address, voter in self.map_other_voters().items()
+            if address in fresher
+            and not (replica.is_leader and replica.seconds_since_contact(voter) > replica.timings.election_timeout)
+        ]
+
+    def map_other_voters(self) -> dict[Address, ServerId]:
+        """Return the Raft ids of the other voters by the addresses of their processes."""
+        row, servers = self.host.table.find_range(self.range_id), self.host.servers
+        voters = self.replica.configuration.voters()
+        return {
+            join_child_address(servers[each.server], each.process): raft_id(each.id)
+            for each in (row.replicas if row else ())
+            if each.id != self.replica_id and raft_id(each.id) in voters and each.server in servers
+        }
 
 
 class _NoForwarding:
@@ -238,6 +266,8 @@ class RunningReplica:
 
     async def _probe(self, request: QueryOptions) -> bool:
         def is_ready() -> bool:
+            if self.group.is_outdated:
+                return False
             return (
                 self.is_voter and self.group.dispatcher.may_read("stale") if request.allow_stale else self._replica.leader_ready
             )

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -16,7 +17,10 @@ from discovery.daemon.client_identities import ClientIdentityResolver
 from discovery.daemon.garbage_collection import collect_when_grown
 from discovery.features.ranges.schema.backups import OPEN_VIEW, OpenViewReply, OpenViewRequest
 from discovery.features.ranges.schema.control import ReplicaReport
+from discovery.features.ranges.schema.leader import CONFIRMATION_AGE
 from discovery.model import methods
+from discovery.model.acl import Permissions, PermissionsRequest
+from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, join_child_address
 from discovery.model.methods import Method, Reply, Request
@@ -40,6 +44,7 @@ from .group_client import GroupClient
 from .messages import Assignment, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
 from .port import Port
 from .recovery import is_recovery_due, write_peers_file
+from .server_check import ServerCheck
 from .server_link import ServerLink
 
 _log = logging.getLogger(__name__)
@@ -47,6 +52,9 @@ _log = logging.getLogger(__name__)
 _MEASUREMENT_SECONDS: Final = 2.0
 _REOPEN_SECONDS: Final = 10.0
 """Pause after a replica has failed. The other replicas of the process continue."""
+_HAND_OVER_SECONDS: Final = 6.0
+"""Time after the last confirmation of an outdated server by which other replicas serve the requests."""
+_MIN_LOOKUP_SECONDS: Final = 1.0
 
 
 class ReplicaHost:
@@ -78,13 +86,18 @@ class ReplicaHost:
             lambda range_id: list_addresses(self.table.find_range(range_id), self.servers),
             hold_time=settings.hold_time,
         )
-        read = partial(self.call_main, methods.ACL_PERMISSIONS)
-        self.identities = ClientIdentityResolver(settings.access, datacenter=settings.datacenter, read=read, wait=read)
+        self.identities = ClientIdentityResolver(
+            settings.access,
+            datacenter=settings.datacenter,
+            read=self._read_permissions,
+            wait=partial(self.call_main, methods.ACL_PERMISSIONS),
+        )
+        self.server_check = ServerCheck(self._link, self.groups, self.identities, self._list_peers)
         self._views = Views(self._tasks)
         self._port = Port(
             self._replicas,
             self._schema.methods,
-            process_endpoints=self._views.endpoints,
+            process_endpoints={**self._views.endpoints, CONFIRMATION_AGE: self.server_check.get_age},
             tls=self._tls,
             limits=settings.limits,
             is_server=lambda host: host in self._server_hosts,
@@ -100,12 +113,25 @@ class ReplicaHost:
     def is_called_by_server(self) -> bool:
         return self._port.is_called_by_server()
 
+    async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
+        """Ask the server about a token. Wait long enough that `acl.down_policy` decides only if no other replica takes over."""
+        remaining = self.server_check.freshness.confirmed_at + _HAND_OVER_SECONDS - time.monotonic()
+        try:
+            async with asyncio.timeout(_HAND_OVER_SECONDS if request.allow_stale else max(_MIN_LOOKUP_SECONDS, remaining)):
+                return await self.call_main(methods.ACL_PERMISSIONS, request)
+        except TimeoutError:
+            raise RequestFailed("the server of the range process did not respond in time") from None
+
+    def _list_peers(self) -> list[Address]:
+        return [address for each in self._replicas.values() for address in each.group.map_other_voters()]
+
     # --- Messages of the server ---
 
     def start(self, connections: socket.socket) -> None:
         self._tasks.spawn(stop_agent_on_failure(private_http.accept_connections, connections, self._port.take_over))
         self._tasks.spawn(keep_running(collect_when_grown, Metrics()))
         self._tasks.spawn(keep_running(self._send_measurements))
+        self.server_check.start(self._tasks)
         self._channel.send(Ready())
 
     async def _send_measurements(self) -> None:

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.features.ranges.schema.backups import OPEN_VIEW
 from discovery.features.ranges.schema.leader import HAND_OVER, MOVE_STEP
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
@@ -33,6 +34,7 @@ _log = logging.getLogger(__name__)
 _CONNECTIONS_PER_SERVER: Final = 1024
 """Addition to `limits.rpc_max_conns_per_client` for a server, which has Raft connections to each replica of the process."""
 _DRAIN_SECONDS: Final = 3.0
+_OUTDATED: Final = "its server does not know the present tokens and sessions"
 
 Methods = Mapping[str, Method[Any, Any]]
 
@@ -138,9 +140,12 @@ class Port:
             raise NoLeader("the replica is not a voter")
         if replica.group.is_recovering and method not in (PROBE, MOVE_STEP):
             raise NoLeader("its recovery waits for the other group of a move")
+        if replica.group.is_outdated and method is not PROBE:
+            raise NoLeader(_OUTDATED)
         return replica, method
 
     async def _execute(self, bound: Method[Any, Any], request: Any) -> object:
+        replica = None
         try:
             if handler := self._process_endpoints.get(bound):
                 if not self.is_called_by_server():
@@ -151,8 +156,11 @@ class Port:
             if self._limits.is_enabled and method is not PROBE:
                 await self._limits.admit(method, is_leader=replica.group.replica.is_leader)
             watched = await replica.group.dispatcher.call_watched(method, request)
+            if replica.group.is_outdated and not method.write and method is not PROBE:
+                # The read has waited, for a change or for its token.
+                raise NoLeader(_OUTDATED)
         except DiscoveryError as error:
-            raise RequestFailed(encode_error(error)) from None
+            raise _encode_failure(error, replica) from None
         if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
             backlog.set_shared(watched.reply, watched.shared)
         return watched.reply
@@ -167,7 +175,16 @@ class Port:
         replica.group.metrics.rpc_request.inc_many(1.0, len(requests))
         refusals = await self._limits.admit_many(method, len(requests), is_leader=replica.group.replica.is_leader)
         outcomes = await replica.keys.execute_batch(method, requests, refusals)
+        if replica.group.is_outdated and not method.write:
+            return [_encode_failure(NoLeader(_OUTDATED), replica)] * len(requests)
         return [
-            RequestFailed(encode_error(each)) if isinstance(each, DiscoveryError) and not isinstance(each, SendAlone) else each
+            _encode_failure(each, replica) if isinstance(each, DiscoveryError) and not isinstance(each, SendAlone) else each
             for each in outcomes
         ]
+
+
+def _encode_failure(error: DiscoveryError, replica: RunningReplica | None) -> RequestFailed:
+    """Return the error for the caller. If an outdated replica refuses a token, the caller must ask another replica."""
+    if replica is not None and replica.group.is_outdated and isinstance(error, PermissionDenied | TokenUnknown):
+        error = NoLeader(_OUTDATED)
+    return RequestFailed(encode_error(error))

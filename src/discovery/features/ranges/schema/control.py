@@ -148,7 +148,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
 
     `members` is the Raft configuration that the replica knows. Only a leader knows their health. `last_term` and `last_index`
     describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
-    too large into halves.
+    too large into halves. `is_outdated`: it serves no requests, because its server does not know the present tokens and sessions.
     """
 
     id: int
@@ -162,6 +162,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     size: int = 0
     write_rate: float = 0.0
     split_key: str = ""
+    is_outdated: bool = False
 
 
 class ServerReport(Record, frozen=True, kw_only=True):

@@ -38,6 +38,8 @@ class HandOverRequest(Request, frozen=True, kw_only=True):
 
 HAND_OVER: Final = Method("Range.HandOver", HandOverRequest, Empty, write=True, servers_only=True)
 """Only ranges have it, so it is not in `METHODS`."""
+CONFIRMATION_AGE: Final = Method("Range.ConfirmationAge", Empty, float, servers_only=True)
+"""Seconds since the server of a range process was confirmed (`logic/freshness.py`), or infinity. Only these processes have it."""
 MOVE_STEP: Final = Method("Range.MoveStep", StepRequest, bytes, write=True, servers_only=True)
 MOVE_CHUNK: Final = Method("Range.MoveChunk", ChunkRequest, bytes, servers_only=True)
 FIND_SESSIONS: Final = Method("Range.FindSessions", SessionsRequest, IndexedSessions, servers_only=True)

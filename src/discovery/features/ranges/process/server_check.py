@@ -1,0 +1,95 @@
+"""The check that the server of a range process still knows the present tokens and sessions (`logic/freshness.py`)."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from discovery.daemon.client_identities import ClientIdentityResolver
+from discovery.features.ranges.logic.freshness import CHECK_SECONDS, Freshness
+from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, FIND_SESSIONS, SessionsRequest
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import Address
+from discovery.model.requests import Empty
+from discovery.tasks import BackgroundTasks, keep_running
+
+from .group_client import GroupClient
+from .server_link import ServerLink
+
+_log = logging.getLogger(__name__)
+
+_READ_SECONDS: Final = 2.0
+"""Time after which a read is repeated. It may wait for a former main leader."""
+
+
+class ServerCheck:
+    """Keeps `freshness` up to date. `list_peers` returns the other processes of the ranges that this process holds."""
+
+    def __init__(
+        self,
+        link: ServerLink,
+        groups: GroupClient,
+        identities: ClientIdentityResolver,
+        list_peers: Callable[[], Iterable[Address]],
+    ) -> None:
+        self._link = link
+        self._groups = groups
+        self._identities = identities
+        self._list_peers = list_peers
+        self._asked: set[Address] = set()
+        self.freshness = Freshness()
+        self.is_outdated = asyncio.Event()
+        """Set while any other process has a fresher server."""
+
+    def start(self, tasks: BackgroundTasks) -> None:
+        tasks.spawn(keep_running(self._confirm_repeatedly))
+        tasks.spawn(keep_running(self._compare_repeatedly, tasks))
+
+    def get_age(self, _request: Empty) -> float:
+        """Reply to `CONFIRMATION_AGE`."""
+        return time.monotonic() - self.freshness.confirmed_at
+
+    async def _confirm_repeatedly(self) -> None:
+        while True:
+            started = time.monotonic()
+            # `_update` reports a failure if it is one of this server. The servers report an outage of the main group.
+            with suppress(DiscoveryError, TimeoutError):
+                async with asyncio.timeout(_READ_SECONDS):
+                    await self._link.call(FIND_SESSIONS, SessionsRequest(require_consistent=True))
+                self.freshness.confirm(started)
+                self._update()
+            await asyncio.sleep(started + CHECK_SECONDS - time.monotonic())
+
+    async def _compare_repeatedly(self, tasks: BackgroundTasks) -> None:
+        while True:
+            await asyncio.sleep(CHECK_SECONDS / 2)
+            self._update()
+            if self.freshness.is_behind(time.monotonic()):
+                for peer in set(self._list_peers()) - self._asked:
+                    self._asked.add(peer)
+                    tasks.spawn(self._ask(peer))
+
+    async def _ask(self, peer: Address) -> None:
+        started = time.monotonic()
+        with suppress(DiscoveryError):
+            age = await self._groups.call_process(peer, CONFIRMATION_AGE, Empty())
+            self.freshness.record(peer, started - age, time.monotonic())
+            self._update()
+        await asyncio.sleep(CHECK_SECONDS)
+        self._asked.remove(peer)
+
+    def _update(self) -> None:
+        is_outdated = bool(self.freshness.list_fresher(time.monotonic()))
+        if is_outdated and not self.is_outdated.is_set():
+            self.is_outdated.set()
+            _log.warning(
+                "server does not confirm tokens and sessions, replicas on other servers serve its ranges until it does;"
+                " check its load and its connection to the leader"
+            )
+        elif self.is_outdated.is_set() and not is_outdated:
+            self.is_outdated.clear()
+            # The queries for changes may not have been repeated yet.
+            self._identities.forget_all()
+            _log.info("server is no longer outdated, its replicas of ranges serve requests again")
