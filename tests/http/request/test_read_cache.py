@@ -13,6 +13,7 @@ from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import ReadCache
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.errors import NoLeader
 from discovery.model.records import CheckServiceNode, Node, NodeService
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META, FakeDelegate
@@ -103,3 +104,24 @@ async def test_refusal_removes_the_cached_result_of_a_prepared_query() -> None:
             await cache.get_simple(
                 method, r.PreparedQueryExecuteRequest(datacenter="dc2", token="a", must_revalidate=must_revalidate)
             )
+
+
+@pytest.mark.parametrize(
+    ("datacenter", "failovers", "is_confirmed"), [("", 0, False), ("dc1", 0, False), ("dc1", 1, True), ("dc2", 0, True)]
+)
+async def test_prepared_query_follows_the_permissions_in_another_datacenter(
+    datacenter: str, failovers: int, is_confirmed: bool
+) -> None:
+    delegate, method, now = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [0.0]
+    cache = ReadCache(delegate, FakeIdentities(a=""), lambda: now[0], datacenter="dc1")
+
+    async def is_visible(seconds: float, reply: object) -> bool:
+        now[0], delegate.replies[method] = seconds, reply
+        request = r.PreparedQueryExecuteRequest(datacenter=datacenter, token="a")
+        return bool((await cache.get_simple(method, request)).reply.nodes)
+
+    hidden = r.PreparedQueryExecuteResponse(failovers=failovers)
+    assert await is_visible(0, r.PreparedQueryExecuteResponse(nodes=list_instances("secret"), failovers=failovers))
+    assert await is_visible(30, hidden)
+    assert await is_visible(31, NoLeader())
+    assert await is_visible(32, hidden) != is_confirmed

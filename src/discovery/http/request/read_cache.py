@@ -2,7 +2,8 @@
 
 - Background refresh: after the first query, the cache repeats it as a blocking query, so the cached reply is always current.
   These queries are stale reads, and requests of all consistency modes share the cached reply.
-- Simple: a reply is cached until it is older than the `Cache-Control` header of a request allows.
+- Simple: a reply is cached until it is older than the `Cache-Control` header of a request allows. With ACLs, one from another
+  datacenter is read again after `REMOTE_WAIT_NS`.
 
 Tokens with the same permissions share a reply, as far as `acl.sharing` allows. It is dropped when the token that refreshes it
 loses or changes its permissions.
@@ -23,7 +24,7 @@ from discovery.acl.sharing import is_decided_locally
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.requests import QueryOptions
+from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 
@@ -133,18 +134,24 @@ class ReadCache:
         entry = self._find(key)
         max_age = request.max_age / 1e9 if request.max_age else MAX_AGE_SECONDS
         age = self._clock() - entry.fetched_at if entry is not None else 0.0
-        if entry is not None and not request.must_revalidate and age <= max_age:
+        is_allowed = not request.must_revalidate and age <= max_age
+        if entry is not None and is_allowed and not (age > REMOTE_WAIT_NS / 1e9 and self._is_filtered_elsewhere(query, entry)):
             return CachedReply(entry.reply, int(age))
         try:
             reply = await self.delegate.call(method, query)
         except DiscoveryError as error:
             if is_refusal(error):
                 self._entries.pop(key, None)
-            elif entry is not None and age <= request.stale_if_error / 1e9:
+            elif entry is not None and (is_allowed or age <= request.stale_if_error / 1e9):
                 return CachedReply(entry.reply, int(age))
             raise
         self._store(key, _Entry(reply, request.token, self._clock()))
         return CachedReply(reply, None)
+
+    def _is_filtered_elsewhere(self, request: QueryOptions, entry: _Entry) -> bool:
+        """Return whether a reply depends on permissions in another datacenter, whose changes this agent does not see."""
+        has_failed_over = isinstance(entry.reply, PreparedQueryExecuteResponse) and entry.reply.failovers > 0
+        return self._identities.enabled and (has_failed_over or request.datacenter not in ("", self._datacenter))
 
     def close(self) -> None:
         """Remove all entries and stop refreshing them."""
