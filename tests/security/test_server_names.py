@@ -117,14 +117,24 @@ async def test_authority_of_the_mesh_names_only_clients(tmp_path: Path, depth: i
             assert await port.find_roles(port.pair) == ("server", "server")
 
 
-@pytest.mark.parametrize("name", ["ca", "issuer"])
+@pytest.mark.parametrize("name", ["ca", "issuer", " Issuer"])
 async def test_copied_name_of_an_authority_names_no_server(tmp_path: Path, name: str) -> None:
-    port = Port(tmp_path, depth=name == "issuer")
+    port = Port(tmp_path, depth=name != "ca")
     mesh = Authority(tmp_path / "mesh", name)
     port.trust(mesh)
     async with port.listen():
         assert "server" not in await port.find_roles(mesh.issue("forged", SERVER))
         assert await port.find_roles(port.pair) == ("server", "server")
+
+
+async def test_server_of_a_renewed_intermediate_with_the_same_name_is_accepted(tmp_path: Path) -> None:
+    """The certificates have no key identifiers, so only the chain that the peer sends tells the intermediates apart."""
+    port = Port(tmp_path, depth=1)
+    (tmp_path / "renewed").mkdir()
+    renewed = Authority(tmp_path / "renewed", "issuer", port.root)
+    port.trust(Authority(tmp_path / "mesh", "mesh"))
+    async with port.listen():
+        assert await port.find_roles(renewed.issue("other", SERVER)) == ("server", "server")
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])

@@ -21,7 +21,14 @@ from typing import Final
 
 import msgspec
 
-from .tls_handshake import AlertingContext, TlsFailure, is_from_added_authority, load_issued_certificate
+from .tls_handshake import (
+    AlertingContext,
+    Authority,
+    TlsFailure,
+    is_from_added_authority,
+    list_authorities,
+    load_issued_certificate,
+)
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -116,7 +123,7 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
     if options.verify_incoming:
         incoming.verify_mode = ssl.CERT_REQUIRED
     if options.issues_certificates and options.cert_file:
-        _load_own_intermediates(incoming, options.cert_file)
+        incoming.intermediates = _read_intermediates(options.cert_file)
     if options.verify_outgoing or options.verify_server_hostname:
         outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
@@ -304,17 +311,10 @@ def _load_authority(context: ssl.SSLContext, option: str, path: Path) -> None:
         raise InvalidTls(option, f"{option} {path} can't be used: {_describe_reason(error)}") from None
 
 
-def _load_own_intermediates(context: ssl.SSLContext, cert_file: str) -> None:
-    """Load the intermediate certificates in `cert_file`, which are valid only with a trusted root.
-
-    OpenSSL takes the first loaded issuer with a matching name, before those that the peer sends. An authority of `Tls.trust` that
-    copies the name of an intermediate would otherwise make this server refuse the other servers.
-    """
+def _read_intermediates(cert_file: str) -> list[Authority]:
     parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _load_authority(parser, "cert_file", Path(cert_file))
-    for fields, certificate in zip(parser.get_ca_certs(), parser.get_ca_certs(binary_form=True), strict=True):
-        if fields["subject"] != fields["issuer"]:
-            context.load_verify_locations(cadata=certificate)
+    return [each for each in list_authorities(parser) if each.subject != each.issuer]
 
 
 def list_certificate_files(directory: Path) -> list[Path]:

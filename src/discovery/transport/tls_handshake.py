@@ -12,7 +12,7 @@ import socket
 import ssl
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -115,12 +115,32 @@ class _AlertingSession(ssl.SSLObject):
         return data
 
 
+class Authority(NamedTuple):
+    """Certificate of an authority in DER. Its names are without case and spaces, so those that OpenSSL finds equal are equal."""
+
+    subject: frozenset[str]
+    issuer: frozenset[str]
+    certificate: bytes
+
+
+def list_authorities(context: ssl.SSLContext) -> list[Authority]:
+    """Return the authorities that a context has loaded."""
+
+    def fold(name: Any) -> frozenset[str]:
+        return frozenset("".join(value.lower().split()) for part in name for _, value in part)
+
+    loaded = zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True)
+    return [Authority(fold(fields["subject"]), fold(fields["issuer"]), certificate) for fields, certificate in loaded]
+
+
 class AlertingContext(ssl.SSLContext):
     """TLS context whose peers learn why a handshake has failed."""
 
     sslobject_class = _AlertingSession
     added_authorities: frozenset[bytes] = frozenset()
     """Certificates in DER that this context trusts only because of `add_authorities`."""
+    intermediates: Sequence[Authority] = ()
+    """Intermediate authorities of the own certificate, which are valid only with a trusted root."""
 
     def add_authorities(self, authorities: str) -> None:
         """Trust the authorities in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
@@ -128,10 +148,16 @@ class AlertingContext(ssl.SSLContext):
         parser = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         parser.load_verify_locations(cadata=authorities)
         known = self.get_ca_certs(binary_form=True)
-        for certificate in parser.get_ca_certs(binary_form=True):
-            if certificate not in known:
-                self.added_authorities |= {certificate}
-                self.load_verify_locations(cadata=certificate)
+        for subject, _, certificate in list_authorities(parser):
+            if certificate in known:
+                continue
+            # OpenSSL takes the first loaded issuer with a matching name, before those that the peer sends. So a copy of an
+            # intermediate's name would lock out the other servers. If always loaded, it would hide its successor.
+            for intermediate in self.intermediates:
+                if intermediate.subject == subject:
+                    self.load_verify_locations(cadata=intermediate.certificate)
+            self.added_authorities |= {certificate}
+            self.load_verify_locations(cadata=certificate)
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:
         session = super().wrap_bio(incoming, outgoing, *arguments, **options)
