@@ -7,8 +7,11 @@ import msgspec
 import pytest
 
 from discovery.model.identifiers import Address, ServerId
+from discovery.model.server_members import FAILED, LEFT
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Raft
+from discovery.raft.messages import Configuration
+from discovery.raft.messages import Server as RaftServer
 from discovery.server.replication.peer_access import PeerAccess
 from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
@@ -208,3 +211,25 @@ def test_proof_of_an_address_is_valid_once() -> None:
     second.access.check_hello(recorded, "192.0.2.1")
     with pytest.raises(PeerRefused):
         second.access.check_hello(recorded, "192.0.2.66")
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        msgspec.structs.replace(server_member("s2"), status=LEFT),
+        msgspec.structs.replace(server_member("s2"), status=FAILED),
+        client_member("s2", node_id="s2"),
+        client_member("s2", node_id="new"),
+    ],
+)
+def test_host_of_a_removed_server_loses_the_rights_of_a_server(report: FakeMember) -> None:
+    first, second = (RaftServer(ServerId(name), Address(f"{HOSTS[name]}:8300")) for name in ("s1", "s2"))
+    addresses = ServerAddresses(first.id, first.address, "dc1", has_contact=lambda server_id: False)
+    addresses.update_from_configuration(Configuration((first, second)))
+    addresses.update_from_gossip([server_member("s2")])
+    addresses.update_from_gossip([report])
+    assert addresses.is_known_host(HOSTS["s2"])
+    addresses.update_from_configuration(Configuration((first,)))
+    assert not addresses.is_known_host(HOSTS["s2"])
+    addresses.update_from_gossip([server_member("s2")])
+    assert addresses.is_known_host(HOSTS["s2"])

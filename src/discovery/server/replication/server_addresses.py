@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.server_members import ALIVE, Member, parse_server
+from discovery.model.server_members import ALIVE, LEAVING, Member, parse_server
 from discovery.raft.messages import Configuration
 
 _UNKNOWN: Final = Address("")
@@ -35,19 +35,28 @@ class ServerAddresses:
         self._configured: dict[ServerId, Address] = {}
         self._untrusted: dict[ServerId, Address] = {}
         """Addresses from gossip that count only for servers without another one."""
+        self._members: frozenset[ServerId] = frozenset()
+        """Servers of the present Raft configuration."""
+        self._running: dict[str, ServerId] = {}
+        """Servers that run according to gossip, by name."""
         self.is_trusted: Callable[[Member], bool] = lambda member: True
         """Returns whether the address of a member may replace a known one."""
 
     def update_from_configuration(self, configuration: Configuration) -> None:
         """Add the addresses of a Raft configuration. Keep those of removed servers, which have yet to learn of the removal."""
         self._configured.update({server.id: server.address for server in configuration.servers})
+        self._members = frozenset(configuration.ids())
 
     def update_from_gossip(self, members: Iterable[Member]) -> None:
         """Add the addresses of the servers among `members` that are alive."""
         for member in members:
             server = parse_server(member)
-            if server is None or not server.id or server.datacenter != self._datacenter or server.status != ALIVE:
+            if server is None or not server.id or server.datacenter != self._datacenter or server.status not in (ALIVE, LEAVING):
+                self._running.pop(member.name, None)
                 continue
+            if server.status != ALIVE:
+                continue
+            self._running[member.name] = server.id
             if self.is_trusted(member):
                 self.announce(server.id, server.rpc_address)
             else:
@@ -80,8 +89,8 @@ class ServerAddresses:
         return {address.rpartition(":")[0].strip("[]") for address in addresses if address}
 
     def is_known_host(self, host: str) -> bool:
-        """Return whether gossip or the Raft configuration knows a server at this host."""
-        return any(host in self.find_hosts(server_id) for server_id in {**self._untrusted, **self._configured, **self._gossiped})
+        """Return whether a server at this host is in the Raft configuration, or runs according to gossip."""
+        return any(host in self.find_hosts(server_id) for server_id in self._members.union(self._running.values()))
 
     def find_ids(self, address: Address) -> list[ServerId]:
         """Return the ids of the servers at `address`."""
