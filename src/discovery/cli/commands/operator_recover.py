@@ -106,7 +106,7 @@ def _format_losses(plan: RecoveryPlan) -> str:
     best = plan.best
     lost = "\n".join(f"  {server.id}  {server.address}" for server in plan.lost)
     text = (
-        f"These voters are lost and must never be started again:\n{lost}\n"
+        f"These voters are lost and must never be started with their old data:\n{lost}\n"
         f"What they acknowledged after entry {best.last_index} of term {best.last_term} is lost with them."
     )
     for server_id, count in plan.dropped:
@@ -159,8 +159,8 @@ RECOVER: Final = Action(
         Flag(
             "survivor",
             FlagType.LIST,
-            "ID of a stopped server on another machine that also survives. Run this command on the machine with the newest log; "
-            "-dry-run shows the log of each machine. May be repeated.",
+            "ID of a stopped server on another machine that still has its log. Run this command on the machine with the newest "
+            "log; -dry-run shows the log of each machine. May be repeated.",
             metavar="id",
         ),
         Flag("address", FlagType.PAIRS, "New address of a surviving server. May be repeated.", metavar="id=host:port"),

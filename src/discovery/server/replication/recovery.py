@@ -98,7 +98,7 @@ def _read_log(directory: Path, log: LogStore) -> Survivor:
     recovered = recover(log, SnapshotStore(directory / SNAPSHOTS))
     configuration = latest_configuration(recovered)
     if owner is None or not configuration.servers:
-        raise RecoveryRefused(f"{directory}: this server was never part of a cluster")
+        raise RecoveryRefused(f"{directory}: this server was never part of a cluster or has lost its log: it is no survivor")
     last_term, last_index = last_entry(recovered)
     snapshot = recovered.snapshot
     first_index = recovered.entries[0].index if recovered.entries else last_index + 1
@@ -180,7 +180,10 @@ def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable:
     needed = len(voters) // 2 + 1
     present = len(voters & survivors)
     if present >= needed:
-        raise RecoveryRefused(f"{present} of {len(voters)} voters survive, which is a quorum: start them, no data is lost")
+        raise RecoveryRefused(
+            f"{present} of {len(voters)} voters survive, which is a quorum: start them, no data is lost. "
+            "A server that has lost its log does not count: leave it out of -survivor"
+        )
     if present + len(reachable) >= needed:
         alive = ", ".join(f"{server.id} ({server.address})" for server in reachable)
         raise RecoveryRefused(
