@@ -117,6 +117,20 @@ def test_running_client_uses_rebuilt_server(start: Start) -> None:
     until(lambda: server.http("GET", "/v1/health/service/web?passing"), "the service in the new catalog")
 
 
+def test_single_founder_without_its_data_returns_to_its_cluster(start: Start) -> None:
+    other = fresh_address()
+    founder = start("s1", other, expect=1)
+    second = start("s2", founder.address, expect=2, address=other)
+    wait_for_cluster(founder, second)
+    assert founder.put("key", b"old")
+    second.wait_for_value("key", b"old")
+    founder.kill()
+    shutil.rmtree(founder.data_dir)
+    founder = start("s1", other, expect=1, address=founder.address)
+    until(lambda: "already has a cluster" in founder.log() or founder.leader() == founder.address, "the decision")
+    assert founder.log().count("attempting bootstrap") == 1
+
+
 def test_changes_of_addresses_heal(start: Start) -> None:
     def start_servers(addresses: Sequence[str]) -> list[Agent]:
         return [start(f"s{number}", *addresses, expect=3, address=address) for number, address in enumerate(addresses)]

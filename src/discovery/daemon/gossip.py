@@ -58,7 +58,7 @@ _MAX_WAN_JOINS: Final = 8
 """Limit for concurrent attempts to bring other servers into the WAN pool."""
 
 _FIRST_JOIN_SECONDS: Final = 3.0
-"""Longest time for which the members of an earlier run wait for the configured addresses."""
+"""Longest time to wait for the first attempt to join the configured addresses."""
 
 _MEMBER_EVENTS: Final = {
     MemberJoined: (logging.INFO, "member joined"),
@@ -181,11 +181,16 @@ class GossipPools:
             retries = options.retry_join_wan, options.retry_interval_wan, options.retry_max_wan
             self._joins.append(self._tasks.spawn(keep_running(self._stay_joined, "WAN", self.wan, self._wan_goal, *retries)))
 
+    async def wait_for_first_join(self) -> None:
+        """Wait until the configured addresses have been tried once, if there are any, but only for a few seconds."""
+        if self._options.start_join or self._options.retry_join:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_FIRST_JOIN_SECONDS):
+                    await self._first_join_ended.wait()
+
     async def _rejoin_unless_joined(self) -> None:
         """Contact the members of an earlier run if the configured addresses, which may be of another cluster, are not enough."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FIRST_JOIN_SECONDS):
-                await self._first_join_ended.wait()
+        await self.wait_for_first_join()
         if self._mode.find_missing_servers():
             self.lan.rejoin()
 

@@ -62,6 +62,7 @@ class ServerMode:
                 fire=gossip.fire_event,
                 keyring=gossip.execute_keyring_request,
                 rejected_peers=gossip.rejected_peers,
+                wait_for_first_join=gossip.wait_for_first_join,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
                 force_leave=gossip.force_leave,
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),

@@ -1,5 +1,6 @@
 """Options of a server, and the functions of the gossip pools that it uses."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
@@ -79,6 +80,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Forces a failed member into the left state, by name."""
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
+    wait_for_first_join: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+    """Waits until `members` has those at the configured addresses, as far as they respond in time."""
     set_tag: Callable[[str, str], None] = lambda name, value: None
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None

@@ -242,6 +242,7 @@ class Server:
             expect=self._options.bootstrap_expect,
             members=self._gossip.members,
             rejected_peers=self._gossip.rejected_peers,
+            wait_for_first_join=self._gossip.wait_for_first_join,
             address_of=self.raft_node.addresses.find,
             pool=self._pool,
             log=self._log,

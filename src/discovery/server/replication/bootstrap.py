@@ -20,7 +20,7 @@ Source: Consul's documentation of `bootstrap_expect`. The proposals are our own 
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -62,6 +62,7 @@ class Bootstrap:
         expect: int,
         members: Callable[[], Iterable[Member]],
         rejected_peers: Callable[[], Mapping[str, str]],
+        wait_for_first_join: Callable[[], Awaitable[None]],
         address_of: Callable[[ServerId], Address],
         pool: RpcPool,
         log: logging.Logger,
@@ -71,6 +72,7 @@ class Bootstrap:
         self._expect = expect
         self._members = members
         self._rejected_peers = rejected_peers
+        self._wait_for_first_join = wait_for_first_join
         self._address_of = address_of
         self._pool = pool
         self._log = log
@@ -90,6 +92,8 @@ class Bootstrap:
             if self._replica.awaits_first_election:
                 await self._confirm_to_all(await self._ask_founders())
             elif self._expect and self._replica.is_uninitialized:
+                # Servers that have lost their log may be enough to found a second cluster, before they know the others.
+                await self._wait_for_first_join()
                 servers = self._find_founders()
                 replies = await self._propose_to_all(servers)
                 if self._write_configuration(servers):
@@ -164,7 +168,7 @@ class Bootstrap:
             raise _NotReady(own_reply.reason)
         # A single founder must also find out whether any other server belongs to a cluster already.
         others = find_servers(self._members(), self._datacenter) if self._expect == 1 else servers
-        others = [server for server in others if server.id != self._replica.server_id]
+        others = [server for server in others if server.id != self._replica.server_id and server.status == ALIVE]
         try:
             async with asyncio.timeout(_PROPOSAL_TIMEOUT):
                 replies = await asyncio.gather(*(self._propose_to(server, ids) for server in others))
