@@ -267,17 +267,23 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
         ca_file=cluster.authority.file, cert_file=cluster.client_pair[0], key_file=cluster.client_pair[1], verify_outgoing=True
     )
 
-    with asyncio.Runner() as runner:
-        # A stopped server passes no new connections to its process, so this one must exist before.
-        pool = RpcPool(Dialer(Tls(tls)))
+    # A stopped server passes no new connections to its process, so this one must exist before.
+    pool = RpcPool(Dialer(Tls(tls)))
 
-        def read_stale() -> str:
-            request = KeyRequest(key=PREFIX + "stopped", token=old["SecretID"], allow_stale=True)
-            try:
-                return str(runner.run(pool.call(address, bind_method(methods.KVS_GET, range_id), request, TIMEOUT_SECONDS)))
-            except RpcError as error:
-                return error.text
+    def read_stale() -> str:
+        request = KeyRequest(key=PREFIX + "stopped", token=old["SecretID"], allow_stale=True)
+        call = pool.call(address, bind_method(methods.KVS_GET, range_id), request, TIMEOUT_SECONDS)
+        try:
+            return str(asyncio.run_coroutine_threadsafe(call, loop).result())
+        except (RpcError, NoReply) as error:
+            return str(error)
 
+    def is_serving_again() -> bool:
+        outcome = read_stale()
+        assert "DirEntry(" not in outcome
+        return "ACL not found" in outcome
+
+    def stop_and_continue() -> None:
         until(lambda: "DirEntry(" in read_stale(), "a stale read beside the server")
         stopped.signal(signal.SIGSTOP)
         try:
@@ -293,13 +299,12 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
             until(lambda: "does not know the present tokens" in read_stale(), "the refusal of stale reads")
         finally:
             stopped.signal(signal.SIGCONT)
-
-        def is_serving_again() -> bool:
-            outcome = read_stale()
-            assert "DirEntry(" not in outcome
-            return "ACL not found" in outcome
-
         until(is_serving_again, "the replica to serve again", SETTLE_SECONDS)
+
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        # The loop must run all the time: the process closes a connection that does not answer its pings.
+        runner.run(asyncio.to_thread(stop_and_continue))
         runner.run(pool.close())
 
 
