@@ -20,7 +20,7 @@ from discovery.model import methods
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.hcl import Table
 from discovery.server.leader import access
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
 
 ENABLED = AccessOptions(enabled=True, allow_by_default=False)
 SECRET = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
@@ -178,6 +178,24 @@ async def test_deleted_token_is_refused_although_the_follower_is_cut_off(tmp_pat
                     await resolver.resolve(token.secret_id)
         finally:
             await resolver.close()
+
+
+async def test_question_about_a_token_moves_from_a_silent_leader_to_the_next(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, access=MANAGED, rpc_hold_time=TIMEOUT) as cluster:
+        leader = await cluster.leader()
+        token = await create_token(leader)
+        follower, _ = await cluster.followers()
+        endpoints, arrived = leader.server.dispatcher.endpoints, asyncio.Event()
+
+        async def hang(_request: object) -> None:
+            arrived.set()
+            await asyncio.Future()
+
+        endpoints[methods.ACL_PERMISSIONS] = replace(endpoints[methods.ACL_PERMISSIONS], handler=hang)
+        asking = asyncio.create_task(follower.call(methods.ACL_PERMISSIONS, a.PermissionsRequest(token=token.secret_id)))
+        await wait_until(lambda: arrived.is_set() or asking.done(), "the question to reach the leader")
+        with leader.isolated():
+            assert (await asking).found
 
 
 async def test_agents_resolve_only_the_policies_of_their_caller(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import QueryResult, reduce_wait, resume_query
+from discovery.model.query import QueryResult, is_blocking, reduce_wait, resume_query
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
@@ -228,8 +228,7 @@ class Dispatcher:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
-        # Each client agent waits for the permissions of its tokens, which would be too many queries for the leader alone.
-        if (endpoint.read or method == methods.ACL_PERMISSIONS) and _waits_in_default_mode(request):
+        if self._is_query(method) and _waits_in_default_mode(request):
             return await self._execute_blocking(method, request)
         if self._replica.leader_ready:
             try:
@@ -321,6 +320,11 @@ class Dispatcher:
 
     # --- Choice of the server ---
 
+    def _is_query(self, method: Method[Any, Any]) -> bool:
+        """Return whether a method only reads, so that it may move to another server while it waits."""
+        # Each client agent waits for the permissions of its tokens, which would be too many queries for the leader alone.
+        return self.endpoints[method].read is not None or method == methods.ACL_PERMISSIONS
+
     async def _execute_on_next_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         """Wait for a leader, and execute the request there. It may be this server. Raises `NoLeader` after the hold time."""
         deadline = asyncio.get_running_loop().time() + self._hold_time
@@ -365,11 +369,14 @@ class Dispatcher:
 
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
+        # A suspended leader returns no error. The read would wait until gossip reports its failure, long after the election.
+        may_move = self._is_query(method) and not is_blocking(request)
         while not self._replica.leader_ready:
             address = self._replica.leader_address
             if address and not self._replica.is_leader:
                 try:
-                    return WatchedReply(await self._leader_link.call(address, method, request))
+                    call = self._leader_link.call(address, method, request)
+                    return WatchedReply(await (self._replica.wait_for_leader_reply(call) if may_move else call))
                 except NoLeader:
                     pass
             await self._wait_for_leader(deadline)
