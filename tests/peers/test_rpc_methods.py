@@ -160,7 +160,8 @@ STEPS: Final = (
     Step("Operator.RaftGetConfiguration", "GET operator/raft/configuration", '"Node":"server"'),
     Step("Operator.RaftRemovePeerByID", "DELETE operator/raft/peer?id=x", '"x" was not found', status=0),
     Step("Operator.RaftRemovePeerByAddress", "DELETE operator/raft/peer?address=x:1", '"x:1" was not found', status=0),
-    Step("Operator.AutopilotSetConfiguration", "PUT operator/autopilot/configuration", "", AUTOPILOT),
+    Step("Operator.AutopilotSetConfiguration", "PUT operator/autopilot/configuration", "true", AUTOPILOT),
+    Step("Operator.AutopilotSetConfiguration", "PUT operator/autopilot/configuration?cas=1", "false", {"MinQuorum": 1}),
     Step("Operator.AutopilotGetConfiguration", "GET operator/autopilot/configuration", '"LastContactThreshold":"9s"'),
     Step(
         "Operator.ServerHealth",
@@ -337,5 +338,8 @@ def test_methods_work_between_the_programs(agents: tuple[Agent, Agent]) -> None:
     for step in (*STEPS, *(OUR_CLIENT_STEPS if isinstance(server, ConsulAgent) else ())):
         run_step(client, step, ids)
     asyncio.run(call_directly(server, ids))
+    settings = client.http("GET", "/v1/operator/autopilot/configuration") | {"MinQuorum": 1}
+    assert client.http("PUT", f"/v1/operator/autopilot/configuration?cas={settings['ModifyIndex']}", settings) is True
+    assert client.http("GET", "/v1/operator/autopilot/configuration") | {"ModifyIndex": settings["ModifyIndex"]} == settings
     for step in (*SELECTION_STEPS, *LAST_STEPS):
         run_step(client, step, ids)

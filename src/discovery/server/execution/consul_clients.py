@@ -240,6 +240,11 @@ async def _dump_gateway_services(call: _Call) -> Document:
 # --- Operator ---
 
 
+async def _set_autopilot(call: _Call) -> Any:
+    request = await call.read()
+    return await call.execute("Operator.AutopilotSetConfiguration", {**request, "Cas": request.get("CAS", False)})
+
+
 async def _read_autopilot_state(call: _Call) -> Document:
     reply = await _convert("Operator.AutopilotState", call)
     return {**reply, "Servers": {key: forms.autopilot_server_to_go(each) for key, each in reply["Servers"].items()}}
@@ -301,6 +306,7 @@ def create_translations(
         "DiscoveryChain.Get": translate(_get_chain),
         "Catalog.ServiceList": translate(_list_service_names),
         "Internal.GatewayServiceDump": translate(_dump_gateway_services),
+        "Operator.AutopilotSetConfiguration": translate(_set_autopilot, lambda body: b"\xa3CAS\xc3" in body),
         "Operator.AutopilotState": translate(_read_autopilot_state),
         "Operator.Usage": translate(partial(_read_usage, datacenter)),
         "ACL.TokenRead": translate(

@@ -74,6 +74,12 @@ async def _read_server_health(send: Send, request: Document) -> Document:
     return {**reply, "Servers": list(map(forms.autopilot_server_from_go, reply.get("Servers", ())))}
 
 
+async def _set_autopilot(send: Send, request: Document) -> bool:
+    reply = await send("Operator.AutopilotSetConfiguration", {**request, "CAS": request["Cas"]})
+    # Consul replies false to a write without a condition.
+    return go_msgpack.decode(reply, bool) or not request["Cas"]
+
+
 async def _read_autopilot_state(send: Send, request: Document) -> Document:
     reply = await _call("Operator.AutopilotState", send, request)
     return {**reply, "Servers": {key: forms.autopilot_server_from_go(each) for key, each in reply.get("Servers", {}).items()}}
@@ -105,6 +111,7 @@ CALLS: Final[dict[str, Callable[[Send, Document], Awaitable[Any]]]] = {
     "ConfigEntry.List": _list_entries,
     "ConfigEntry.ResolveServiceConfig": _resolve_service,
     "Operator.ServerHealth": _read_server_health,
+    "Operator.AutopilotSetConfiguration": _set_autopilot,
     "Operator.AutopilotState": _read_autopilot_state,
     "Internal.Usage": _read_usage,
 }
