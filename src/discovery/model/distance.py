@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from typing import TypeVar
 
+from .identifiers import fold
 from .records import Coordinate, NodeCoordinate
 
 T = TypeVar("T")
@@ -33,16 +34,16 @@ def sort_by_distance(items: list[T], node_of: Callable[[T], str], near: str, coo
 def measure_from(near: str, coordinates: Iterable[NodeCoordinate]) -> Callable[[str], float] | None:
     """Return a function for the distance from the node `near` to another one, or None if `near` has no coordinate.
 
-    The distance to a node without a coordinate is infinite.
+    The distance to a node without a coordinate is infinite. The letter case of names is ignored.
     """
-    by_node = {entry.node: entry.coord for entry in coordinates}
-    origin = by_node.get(near)
+    by_node = {fold(entry.node): entry.coord for entry in coordinates}
+    origin = by_node.get(fold(near))
     if origin is None:
         return None
 
     @cache
     def distance_to(node: str) -> float:
-        coordinate = by_node.get(node)
+        coordinate = by_node.get(fold(node))
         if coordinate is None or len(coordinate.vec) != len(origin.vec):
             return math.inf
         return distance(origin, coordinate)

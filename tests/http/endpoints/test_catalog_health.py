@@ -107,7 +107,8 @@ async def test_nodes_are_selected_by_metadata_and_filter(api: ApiHarness) -> Non
 
 
 @pytest.mark.parametrize(
-    ("near", "order"), [("n3", ["n3", "n1", "n2"]), ("_agent", ["n3", "n1", "n2"]), ("unknown", ["n1", "n2", "n3"])]
+    ("near", "order"),
+    [("n3", ["n3", "n1", "n2"]), ("N3", ["n3", "n1", "n2"]), ("_agent", ["n3", "n1", "n2"]), ("unknown", ["n1", "n2", "n3"])],
 )
 async def test_nodes_are_sorted_by_distance(api: ApiHarness, near: str, order: list[str]) -> None:
     nodes = (await api.get(f"/v1/catalog/nodes?near={near}")).json()
