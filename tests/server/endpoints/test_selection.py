@@ -169,6 +169,7 @@ async def test_lists_are_sorted_by_distance_from_the_source(rig: Rig) -> None:
     ):
         reply = await rig.call(method, WEB | {"State": "any", "Source": source, "MinQueryIndex": 1})
         assert [row["Node"] for row in reply[field][:4]] == ["n05", "n07", "n03", "n00"], method
+    assert (await rig.list_nodes(Source=source | {"Node": "N05"}))[:3] == ["n05", "n07", "n03"]
     for other in ({"Datacenter": "dc2"}, {"Node": "n00"}, {"Node": ""}):
         assert await rig.list_nodes(Source=source | other, MinQueryIndex=1) == NODES
 
@@ -187,6 +188,11 @@ async def test_fields_that_would_be_dropped_are_refused(rig: Rig) -> None:
         ("Intention.Get", {"Exact": names | {"SourcePartition": "other"}}, "SourcePartition"),
     ):
         assert str(await rig.call(method, fields)).startswith(f"{name} "), method
+    write = {"KV": {"Verb": "set", "DirEnt": {"Key": "a"}}}
+    for method, others in (("Txn.Apply", [write]), ("Txn.Read", [])):
+        reply = await rig.call(method, {"Ops": [*others, {"KV": None, "Session": {"Verb": "delete", "Session": {"ID": ROOT}}}]})
+        assert f"operation {len(others)} of the transaction is not supported" in reply, method
+    assert not (await rig.call("KVS.Get", {"Key": "a"}))["Entries"]
     blob = pack("service-defaults", COMMON | {"Entry": {"Name": "web", "Namespace": "other"}})
     assert str(await rig.send("ConfigEntry.Delete", pack(blob))).startswith("Namespace ")
     assert await rig.list_nodes(Namespace="*", Partition="default", MergeCentralConfig=False) == NODES

@@ -121,7 +121,15 @@ def validate_kv(request: r.KVSRequest) -> c.KV:
     return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
 
 
+def _require_known_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
+    """Raise `InvalidRequest` for an operation that the store would skip, such as one of Consul's on a session."""
+    for number, op in enumerate(request.ops):
+        if op.kv is None and op.node is None and op.service is None and op.check is None:
+            raise InvalidRequest(f"operation {number} of the transaction is not supported, expected KV, Node, Service or Check")
+
+
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
+    _require_known_operations(request)
     if server.admit_write is not None:
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
     command = await prepare(c.Txn(replace(request, token=""), current_time()))
@@ -140,6 +148,7 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
+    _require_known_operations(request)
     outcome = server.store.txn_read_in_chunks(request.ops)
     return r.TxnReadResponse(
         results=None if outcome.errors else await join_in_steps(outcome.results),
