@@ -223,6 +223,7 @@ REPLACE: Final = ("transact", [("delete", KEYS[0], b""), ("set", KEYS[0], b"2")]
 @example([*record(b"1"), *record(b"1", key=KEYS[1]), *record(b"1", key=KEYS[2]), REPLACE], 1000, 2)
 @example([*record(b"1"), *write(b"2"), *write(b"1", key=KEYS[1]), *write(b"3")], 1, 1000)
 @example([*record(b"1"), *write(b"2"), ("flood",), ("step",), ("restart",), *write(b"3")], 1000, 1000)
+@example([*record(b"1"), ("restart",), ("step",), *write(b"2", b"3"), ("step",), *write(b"4")], 1000, 1000)
 @example([*record(b"1", b"2"), ("save",), *write(b"3"), ("restore",)], 1000, 1000)
 def test_rollback_restores_the_previous_version_or_refuses(actions: list[Action], page_rows: int, max_rows: int) -> None:
     with run_rig(page_rows, max_rows) as rig:

@@ -134,10 +134,12 @@ class Writer:
             known, earlier_index = newest.get(row.key), (earlier or {}).get(row.key)
             is_next = _is_next(row, known, earlier_index, has_all_keys=has_all_keys)
             is_same = _summarize(row) == _summarize(known)
+            if known is not None and known.previous_index is None:
+                # A list of the keys may have had that version before the changes that led to it were read.
+                has_skipped |= earlier_index not in (None, row.state_index)
             if is_same and known is not None and known.state_index == row.state_index:
-                # A list of the keys may have had this version before the changes that led to it were read.
-                has_skipped |= known.previous_index is None and earlier_index not in (None, row.state_index)
-            elif not is_next:
+                continue
+            if not is_next:
                 # This row is needed even if its content is the same: the key may have had another one in between.
                 versions.append(row)
                 has_skipped = True
