@@ -81,7 +81,10 @@ DATA: Mapping[str, tuple[str, Sequence[Sequence[object]]]] = {
             (3, ago(66), "config/db", "modified", "pool=1"),
         ],
     ),
-    "history_gaps": ("start_time end_time reason", [(ago(900), ago(890), "old"), (ago(190), ago(175), "restart")]),
+    "history_gaps": (
+        "start_time end_time reason",
+        [(ago(900), ago(890), "old"), (ago(190), ago(175), "restart"), *[(ago(20), ago(19), "overwritten")] * 100],
+    ),
 }
 
 PAGE_RESULTS = {
@@ -168,7 +171,9 @@ def test_panel_lists_checks_that_change_often(connection: Connection) -> None:
 
 
 def test_panel_lists_gaps_that_reach_into_the_period(connection: Connection) -> None:
-    assert run_panel(connection, "Gaps in the history") == [(ago(190), ago(175), "restart")]
+    """Those of a busy key must not displace the others."""
+    expected = [(ago(190), ago(175), "restart"), *[(ago(20), ago(19), "overwritten")] * 99]
+    assert run_panel(connection, "Gaps in the history") == expected
 
 
 def test_panel_lists_recent_changes(connection: Connection) -> None:
