@@ -561,7 +561,7 @@ class Server:
                     await self.replica.wait_for_leadership_change(_REMOVAL_RETRY_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
             self._log.warning(
-                "leader did not remove this server from the cluster, it will do so when this server has stopped",
+                'leader did not remove this server; if it stays listed after its stop, use "operator raft remove-peer"',
                 extra=fields(error=error),
             )
 
