@@ -16,9 +16,12 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.roster import derive_id
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.duration import Duration
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method
 from discovery.model.server_members import CAPABILITIES_TAG
+from discovery.server.leader import autopilot, promotion
+from discovery.server.leader.autopilot import DEFAULTS
 from discovery.server.leader.new_servers import NewServers
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
@@ -185,6 +188,21 @@ async def test_gossip_removes_no_member_that_is_down(servers: Cluster) -> None:
     await forged.start()
     await backend_of(forged)
     await forged.put("a")
+
+
+async def test_gossip_takes_no_vote_from_a_member(tmp_path: Path) -> None:
+    settings = replace(DEFAULTS, server_stabilization_time=Duration.from_seconds(0))
+    async with start_cluster(tmp_path, autopilot=settings, autopilot_interval=0.05, server_health_interval=0.02) as cluster:
+        cluster.agent_options = replace(cluster.agent_options, etcd=Etcd(enabled=True))
+        await cluster.bootstrap(3)
+        await cluster.wait_for_reconciliation()
+        await enable_authentication(cluster)
+        for victim in await cluster.followers():
+            victim.tags["read_replica"] = "1"
+            cluster.pool.put(victim.member())
+        with mock.patch.object(autopilot, "decide", wraps=promotion.decide) as decide:
+            await wait_until(lambda: decide.call_count > 2, "passes of autopilot")
+        assert len((await cluster.leader()).voters()) == 3
 
 
 async def test_client_certificates_close_the_port_only_after_an_upgrade(tmp_path: Path) -> None:

@@ -82,6 +82,8 @@ class AutopilotHooks:
 
     keeps_dead_servers: Callable[[], bool] = lambda: False
     """Whether dead servers stay in the Raft configuration until an operator removes them, even if gossip forgets them."""
+    keeps_votes: Callable[[], bool] = lambda: False
+    """Whether a voter stays one although gossip calls it a read replica."""
     may_promote: Callable[[ServerId], bool] = lambda server_id: True
     skips_stabilization: Callable[[ServerId], bool] = lambda server_id: False
     """Whether a server gets its vote as soon as it is healthy."""
@@ -267,7 +269,7 @@ class Autopilot:
             return True
         now = asyncio.get_running_loop().time()
         since = self._replicas_since.setdefault(server.id, now)
-        return server.voter and now - since < settings.server_stabilization_time.seconds
+        return server.voter and (now - since < settings.server_stabilization_time.seconds or self.hooks.keeps_votes())
 
     def _record_health(self, server_id: ServerId, healthy: bool) -> _HealthRecord:
         record = self._health.get(server_id)

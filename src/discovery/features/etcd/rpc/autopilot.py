@@ -20,4 +20,10 @@ def create_hooks(server: ServerContext, backend: Backend) -> AutopilotHooks:
         member = backend.roster.find_by_server(server_id)
         return member is not None and member.announcement is not None and not server.identities.enabled
 
-    return AutopilotHooks(keeps_dead_servers=is_api_offered, may_promote=may_promote, skips_stabilization=was_added)
+    return AutopilotHooks(
+        keeps_dead_servers=is_api_offered,
+        # Gossip needs no cluster id, so it must not do what the port refuses.
+        keeps_votes=lambda: server.find_restriction() is not None,
+        may_promote=may_promote,
+        skips_stabilization=was_added,
+    )
