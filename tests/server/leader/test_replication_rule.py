@@ -27,6 +27,8 @@ from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, NoLeader, RequestFailed
 from discovery.model.redaction import HIDDEN
+from discovery.server import leader
+from discovery.server.access.sources import list_sources
 from discovery.server.endpoints.acl_base import summarize
 from discovery.server.leader import acl_replication
 from discovery.state.acl import with_hash
@@ -37,7 +39,13 @@ from tests.schema import SCHEMA
 from tests.state.store_helpers import config_entry, intention, uuid
 
 LOG = logging.getLogger(__name__)
-seeds = st.integers(0, 2**32).map(random.Random)
+separate_entries = mock.patch.object(leader, "MAX_BLOCK_BYTES", 0)
+"""Gives each group its own log entry, as in a large round, so that a leader can stop after any of them."""
+
+
+def choose_seeds(number: int) -> st.SearchStrategy[random.Random]:
+    """Return `number` fixed generators, except when exploring. Hypothesis would add constants of the imported modules."""
+    return st.integers(0, number - 1 if settings().derandomize else 2**32).map(random.Random)
 
 
 class Log:
@@ -181,7 +189,7 @@ def small_batches() -> Iterator[None]:
 
 
 @settings(max_examples=200)
-@given(seeds, st.booleans())
+@given(choose_seeds(100), st.booleans())
 def test_acl_copies_reach_each_state_in_one_round(rng: random.Random, is_consul: bool) -> None:
     async def run() -> None:
         times = count(1)
@@ -193,7 +201,8 @@ def test_acl_copies_reach_each_state_in_one_round(rng: random.Random, is_consul:
             history += generate_acl_history(rng, times)[: rng.choice([0, 3, 50])]
             if rng.random() < 0.3:
                 pair.log.limit = rng.randrange(8)
-                await pair.run_round(create_store(generate_acl_history(rng, times)))
+                with separate_entries:
+                    await pair.run_round(create_store(generate_acl_history(rng, times)))
                 pair.log.limit = -1
             primary = create_store(history)
             taken = {part for row in primary.acl.tokens.rows.values() if not row.local for part in (row.accessor, row.secret)}
@@ -208,6 +217,7 @@ def test_acl_copies_reach_each_state_in_one_round(rng: random.Random, is_consul:
     asyncio.run(run())
 
 
+@separate_entries
 def test_renamed_policy_keeps_its_rules_at_every_change_of_leader() -> None:
     def name_policies(names: str) -> StateStore:
         policies = [a.AclPolicy(id=key, name=name, rules=key) for key, name in zip(IDS, names, strict=True)]
@@ -224,6 +234,31 @@ def test_renamed_policy_keeps_its_rules_at_every_change_of_leader() -> None:
 
     for limit in range(12):
         asyncio.run(run(limit))
+
+
+@pytest.mark.parametrize("kind", ["policies", "roles"])
+def test_denial_that_moves_from_a_deleted_object_is_never_absent(kind: str) -> None:
+    def create_state(rules: dict[str, str]) -> StateStore:
+        if kind == "policies":
+            policies = [a.AclPolicy(id=key, name=text, rules=text) for key, text in rules.items()]
+            return create_store([c.AclSet(policies=list(map(with_hash, policies)))])
+        policies = [a.AclPolicy(id=text, name=text, rules=text) for text in ("deny", "allow")]
+        roles = [a.AclRole(id=key, name=text, policies=[a.AclLink(text)]) for key, text in rules.items()]
+        return create_store([c.AclSet(policies=list(map(with_hash, policies)), roles=list(map(with_hash, roles)))])
+
+    before, primary = {IDS[0]: "deny", IDS[1]: "allow"}, create_state({IDS[1]: "deny"})
+
+    async def copy() -> list[bytes]:
+        pair = Datacenters(create_state(before))
+        await pair.run_round(primary)
+        return pair.log.blocks
+
+    follower = create_state(before)
+    token = a.TokenRow(IDS[0], SECRETS[0], policies=tuple(IDS), roles=tuple(IDS))
+    for block in asyncio.run(copy()):
+        follower.apply(SCHEMA.decode_block(block))
+        assert "deny" in [source.rules for source in list_sources(follower.acl, token, "dc2")]
+    assert describe_acl(follower) == describe_acl(primary)
 
 
 @pytest.mark.parametrize("hides_secrets", [False, True])
@@ -319,13 +354,13 @@ def create_secondary(history: Sequence[c.Command]) -> Log:
 
 
 @settings(max_examples=150)
-@given(seeds)
+@given(choose_seeds(150))
 def test_entries_and_intentions_reach_each_state_in_one_round(rng: random.Random) -> None:
     history = generate_mesh_history(rng)
     log = create_secondary(history)
     if rng.random() < 0.3:
         log.limit = rng.randrange(12)
-        with contextlib.suppress(NoLeader):
+        with separate_entries, contextlib.suppress(NoLeader):
             copy_mesh(create_store(generate_mesh_history(rng)), log)
         log.limit = -1
     primary = create_store([*history[: rng.choice([0, len(history) // 2, len(history)])], *generate_mesh_history(rng)])
@@ -351,6 +386,7 @@ def write_split_services(protocol: str) -> list[c.Command]:
     ]
 
 
+@separate_entries
 def test_no_log_entry_ends_without_the_splitter_or_the_denial() -> None:
     log, primary = create_secondary(write_split_services("http")), create_store(write_split_services("grpc"))
     copy_mesh(primary, log)
@@ -358,6 +394,17 @@ def test_no_log_entry_ends_without_the_splitter_or_the_denial() -> None:
     for block in log.blocks:
         follower.apply(SCHEMA.decode_block(block))
         assert follower.config_entries.get("service-splitter", "web").value
+        assert follower.feature(MeshState).intentions.allows(("default", "thief"), ("default", "web")) is False
+    assert describe_mesh(follower) == describe_mesh(primary)
+
+
+def test_denial_that_moves_to_another_destination_is_never_absent() -> None:
+    before = [intention(1, "thief", "*", action="deny")]
+    log, primary = create_secondary(before), create_store([intention(2, "thief", "web", action="deny")])
+    copy_mesh(primary, log)
+    follower = create_store(before)
+    for block in log.blocks:
+        follower.apply(SCHEMA.decode_block(block))
         assert follower.feature(MeshState).intentions.allows(("default", "thief"), ("default", "web")) is False
     assert describe_mesh(follower) == describe_mesh(primary)
 

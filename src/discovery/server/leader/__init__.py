@@ -1,11 +1,13 @@
 """Tasks that run only on the leader: reconciliation of members, autopilot, and expiry of sessions."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
-from discovery.model.commands import Command
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.commands import Command, encode_block
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.server.replication.proposals import MAX_BLOCK_BYTES
 from discovery.server.replication.replica import Replica
 
 _MIN_COPY_WAIT_SECONDS: Final = 5.0
@@ -20,17 +22,21 @@ async def propose(replica: Replica, command: Command) -> None:
         raise result
 
 
-async def propose_groups(replica: Replica, groups: Iterable[Sequence[Command]]) -> list[str]:
+async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) -> list[str]:
     """Execute groups of commands in order, and return the errors of refused commands, which do not stop the others.
 
-    Each group is in one log entry, so no reader and no later leader sees a part of it. Raises `NoLeader` and `OutcomeUnknown`.
+    Each group is in one log entry, so no reader and no later leader sees a part of it. All share one entry if they fit,
+    because a denial may move from one object to another. Raises `NoLeader` and `OutcomeUnknown`.
     """
     errors, proposed = [], []
+    commands = [command for group in groups for command in group]
+    # A command that cannot be encoded, or for which there is no space, must not hold back the other groups.
+    with suppress(ValueError, OverflowError, RequestFailed):
+        if commands and len(encode_block(commands)) <= MAX_BLOCK_BYTES:
+            proposed, groups = [replica.propose_group(commands)], []
     for group in groups:
         try:
             proposed.append(replica.propose_group(group))
-        except NoLeader:
-            raise
         except RequestFailed as error:
             errors.append(error.text)
     results = await asyncio.gather(*proposed)

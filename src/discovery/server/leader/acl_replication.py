@@ -1,7 +1,7 @@
 """Replication of policies, roles and global tokens from the primary datacenter. It runs on the leader of each other datacenter.
 
 A blocking query on each list of the primary datacenter reports changes. Each round compares the whole list with the copies, by
-content, because a restore brings back old indexes. It first deletes what the list lacks, so that nothing delays a revocation.
+content, because a restore brings back old indexes. Deletions come first, so no write that fails can hold back a revocation.
 
 The primary datacenter owns all names and secrets: an object that has the name or the secret of a new copy loses it. Each step
 leaves a state from which any later round can continue, and uses only commands that release 0.2.0 applies in the same way.
@@ -140,34 +140,35 @@ class AclReplicator:
         listed = await self._call(self._primary, methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies")))
         remote = {policy.id: policy for policy in listed.policies or ()}
         local = dict((await self._read_state()).policies.rows)
-        await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(policies=ids))
-        errors = []
+        # Nothing is deleted before the changed policies are here, because one of them may have taken over a denial.
+        policies: list[a.AclPolicy] = []
         for batch in _split([key for key, stub in remote.items() if not _is_current_policy(local.get(key), stub)]):
             request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
-            policies = (await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
-            acl = await self._read_state()
-            changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
-            writes = _free_names(changed, acl.find_policy)
-            errors += await propose_groups(self._replica, ([AclSet(policies=[policy])] for policy in writes))
-        self._finish("policies", listed.index, len(remote), errors)
+            policies += (await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
+        acl = await self._read_state()
+        deleted = acl.policies.rows.keys() - remote.keys()
+        changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
+        groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
+        groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
+        self._finish("policies", listed.index, len(remote), await propose_groups(self._replica, groups))
 
     async def _replicate_roles(self) -> None:
         listed = await self._call(self._primary, methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles")))
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
-        local = dict((await self._read_state()).roles.rows)
-        await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(roles=ids))
-        errors = []
-        for batch in _split([role for key, role in remote.items() if not _is_equal(local.get(key), role)]):
-            writes = _free_names(batch, (await self._read_state()).find_role)
-            errors += await propose_groups(self._replica, ([AclSet(roles=[role])] for role in writes))
-        self._finish("roles", listed.index, len(remote), errors)
+        acl = await self._read_state()
+        deleted = acl.roles.rows.keys() - remote.keys()
+        changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
+        groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
+        groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
+        self._finish("roles", listed.index, len(remote), await propose_groups(self._replica, groups))
 
     async def _replicate_tokens(self) -> None:
         request = a.TokenListRequest(include_global=True, **self._query("tokens"))
         listed = await self._call(self._primary, methods.ACL_TOKEN_LIST, request)
         remote = {token.accessor_id: token for token in listed.tokens or () if token.accessor_id}
         local = {row.accessor: row for row in (await self._read_state()).tokens.rows.values() if not row.local}
-        await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(tokens=ids))
+        for batch in _split(sorted(local.keys() - remote.keys())):
+            await propose(self._replica, AclDelete(tokens=batch))
         self._compared = {key: pair for key, pair in self._compared.items() if key in remote}
         stubs = [stub for key, stub in remote.items() if key in local]
         changed = [stub.accessor_id async for batch in in_batches(stubs) for stub in batch if not self._is_current(local, stub)]
@@ -220,10 +221,6 @@ class AclReplicator:
         await self._replica.finish_entry()
         return self._store.acl
 
-    async def _delete(self, keys: Iterable[str], make_command: Callable[[list[str]], Command]) -> None:
-        for batch in _split(sorted(keys)):
-            await propose(self._replica, make_command(batch))
-
 
 def _split(items: list[T]) -> list[list[T]]:
     return [items[start : start + _BATCH] for start in range(0, len(items), _BATCH)]
@@ -247,15 +244,15 @@ def _without_link_names(role: a.AclRole) -> a.AclRole:
     return replace(role, policies=[a.AclLink(link.id) for link in role.policies or ()] or None)
 
 
-def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None]) -> list[Linked]:
-    """Return `copies`, preceded by the stored rows that have their names, under names that no client can choose.
+def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None], deleted: set[str]) -> list[Linked]:
+    """Return `copies`, preceded by the remaining rows that have their names, under names that no client can choose.
 
     Such a row keeps its effect, which may be a denial, until its own new version is stored.
     """
     renamed = []
     for copy in copies:
         holder = find_by_name(copy.name)
-        if holder is not None and holder.id != copy.id:
+        if holder is not None and holder.id != copy.id and holder.id not in deleted:
             renamed.append(replace(holder, name=f"renamed {holder.id}"))
     return renamed + list(copies)
 
@@ -273,5 +270,5 @@ def _identify_pair(original: a.AclToken | a.AclTokenStub, own_hash: bytes) -> in
     Consul's hash lacks the secret, for which the time of creation stands. All hashes include links to deleted policies and roles,
     which a copy does not get, and which a restore makes valid again.
     """
-    links = (link.id for link in (*(original.policies or ()), *(original.roles or ())))
+    links = (tuple(link.id for link in each or ()) for each in (original.policies, original.roles))
     return hash((own_hash, original.hash, original.modify_index, int(original.create_time), *links))
