@@ -8,6 +8,7 @@ from hypothesis import settings
 
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
+from tests.slowest_files import SlowestFiles
 from tests.steady_clock import use_steady_clock
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
@@ -42,6 +43,7 @@ def steady_clock() -> Iterator[None]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
     parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
+    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,3 +52,5 @@ def pytest_configure(config: pytest.Config) -> None:
         isolate_process()
     if not is_worker and config.getoption("only_listed_skips"):
         config.pluginmanager.register(SkipCheck())
+    if not is_worker and (count := config.getoption("slowest_files")):
+        config.pluginmanager.register(SlowestFiles(count))
