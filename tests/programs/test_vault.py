@@ -54,6 +54,7 @@ def check_writes_during(move: Callable[[], object], client: Agent, vault: Vault,
 
 @needs_vault
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_vault_keeps_its_secrets_through_a_move_into_a_range_a_failover_and_the_move_back(tmp_path: Path) -> None:
     cluster = RangeCluster(tmp_path, clients=1, flags=[ACL, *STABLE_LEADERS])
     server, client = cluster.servers[0], cluster.clients[0]

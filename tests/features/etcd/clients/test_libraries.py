@@ -25,7 +25,8 @@ def follower(servers: list[Server]) -> Server:
 @pytest.mark.parametrize(
     ("library", "group"),
     [
-        *((library, "Scenarios") for library in ("etcd3", "etcd3gw", "aetcd")),
+        ("etcd3gw", "Scenarios"),
+        *(pytest.param(library, "Scenarios", marks=pytest.mark.long) for library in ("etcd3", "aetcd")),
         ("etcd3", "Maintenance"),
     ],
 )
@@ -34,6 +35,7 @@ def test_python_client_passes_its_scenarios(library: str, group: str, follower: 
     run(python, "-E", "-m", "unittest", f"{library}_scenarios.{group}", folder=PYTHON_CLIENTS, ETCD_HOST=follower.address)
 
 
+@pytest.mark.long
 def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     logins = {
@@ -48,6 +50,7 @@ def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
             run(*command, folder=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")
 def test_npm_client_passes_its_scenarios(follower: Server, tmp_path: Path) -> None:
     folder = shutil.copytree(Path(__file__).parent / "npm_etcd3", tmp_path / "scenarios")
@@ -65,12 +68,14 @@ def go_tests(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @needs_go
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_go_client_passes_its_scenarios(go_tests: Path, servers: list[Server]) -> None:
     run(go_tests, "-test.skip=LeaderFailure", ETCD_ENDPOINTS=",".join(server.endpoint for server in servers))
 
 
 @needs_go
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_go_client_keeps_lock_and_watch_when_the_leader_is_killed(go_tests: Path, own_servers: list[Server]) -> None:
     leader = find_leader(own_servers)

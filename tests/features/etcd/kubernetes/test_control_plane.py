@@ -189,6 +189,7 @@ def restore(plane: ControlPlane, commands: Commands) -> None:
     assert plane.controllers.deploy("after-backup").isdisjoint(lost_pods)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3600 if IS_LONG else 1200)
 def test_kubernetes_keeps_working_through_migration_and_restore(commands: Commands, tmp_path: Path) -> None:
     with run_control_plane(tmp_path) as plane:
