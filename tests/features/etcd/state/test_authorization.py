@@ -62,6 +62,20 @@ def test_write_fails_if_a_change_precedes_it_in_the_log(store: Store, changes: l
     assert store.write(o.Put(b"a"), caller=ANN) == failure
 
 
+def test_deleted_role_is_taken_from_all_its_users_and_their_other_roles_remain(store: Store) -> None:
+    changes: list[o.AuthChange] = [
+        o.UserAdd("bob", b"hash"),
+        o.RoleAdd("other"),
+        o.UserGrantRole("bob", "app"),
+        o.UserGrantRole("bob", "other"),
+        o.RoleDelete("app"),
+    ]
+    for change in changes:
+        assert isinstance(store.write(change, caller=o.SERVER), o.Done)
+    roles = {name: user.roles for name, user in etcd_of(store).auth.users.items()}
+    assert roles == {"root": ("root",), "ann": (), "bob": ("other",)}
+
+
 @pytest.mark.parametrize("operation", [o.Put(b"b"), o.Compact(1), o.UserGrantRole("ann", "root"), o.PublishMember(1, "a")])
 def test_refused_write_raises_no_alarm(store: Store, operation: o.Operation) -> None:
     assert store.write(operation, quota_bytes=1) == errors.USER_EMPTY
