@@ -354,7 +354,7 @@ async def test_every_method_requires_the_named_permissions(server: Server) -> No
     assert problems == {}
 
 
-async def _load_rules(server: Server) -> dict[str, Rule]:
+async def load_rules(server: Server) -> dict[str, Rule]:
     for feature in SCHEMA.features:
         if feature.methods:
             await server.node.server.context.load_feature(feature.name)
@@ -379,11 +379,11 @@ def describe_rules(rules: dict[str, Rule]) -> list[str]:
 
 async def test_rules_are_the_listed_ones(server: Server) -> None:
     """The file shows a reviewer the rules of all methods in one place."""
-    assert describe_rules(await _load_rules(server)) == Path(__file__).with_name("rules.txt").read_text().splitlines()
+    assert describe_rules(await load_rules(server)) == Path(__file__).with_name("rules.txt").read_text().splitlines()
 
 
 async def test_every_method_has_a_rule(server: Server) -> None:
-    rules = await _load_rules(server)
+    rules = await load_rules(server)
     assert set(METHODS) == set(rules)
     assert all(rule.servers_only == METHODS[name].servers_only for name, rule in rules.items())
     without_check = {name for name, rule in rules.items() if rule.is_open or rule.servers_only or rule.checks_itself}
@@ -391,7 +391,7 @@ async def test_every_method_has_a_rule(server: Server) -> None:
 
 
 async def test_open_methods_do_not_look_at_the_token(server: Server) -> None:
-    for name, rule in (await _load_rules(server)).items():
+    for name, rule in (await load_rules(server)).items():
         if rule.is_open:
             request_type = METHODS[name].request_type
             token = {"token": "unknown"} if "token" in request_type.__struct_fields__ else {}
