@@ -191,16 +191,28 @@ def require_same_verification(old: Options, new: Options) -> None:
 
 
 class Agent:
-    """One agent, and the `AgentContext` of its features. `loaded` is its configuration, and a reload reads `sources` again."""
+    """One agent, and the `AgentContext` of its features. `loaded` is its configuration, and a reload reads `sources` again.
 
-    def __init__(self, schema: Schema, sources: Sources, loaded: LoadedConfig, logs: Logs, *, is_standby: bool = False) -> None:
+    `rng` varies timers and choices, such as that of a server. A test passes one with a seed.
+    """
+
+    def __init__(
+        self,
+        schema: Schema,
+        sources: Sources,
+        loaded: LoadedConfig,
+        logs: Logs,
+        *,
+        is_standby: bool = False,
+        rng: random.Random | None = None,
+    ) -> None:
         self._schema = schema
         self.is_standby = is_standby
         self._sources = sources
         self._loaded = loaded
         self.options = loaded.options
         self.logs = logs
-        self.rng = random.Random()
+        self.rng = rng or random.Random()
         self.tasks = BackgroundTasks()
         self._cleanup = AsyncExitStack()
         self._leaving = False

@@ -98,7 +98,11 @@ class ClientMode:
             max_query_time=options.max_query_time,
         )
         self.identities = ClientIdentityResolver(
-            access, datacenter=options.datacenter, read=self._read_permissions, wait=self._wait_for_permissions
+            access,
+            datacenter=options.datacenter,
+            read=self._read_permissions,
+            wait=self._wait_for_permissions,
+            clock=time.monotonic,
         )
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         self._rebalancing: asyncio.Task[None] | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -87,7 +88,7 @@ class ApiServices:
         self.options = options
         self.identities = identities
         self.access = access or AccessOptions()
-        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter)
+        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=time.monotonic)
         self.watched_lists = WatchedLists()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
