@@ -1,11 +1,13 @@
 """Settings of the process that all tests run in."""
 
+import os
 import signal
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
+from tests.cluster.agents import BackEnd
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
 from tests.slowest_files import SlowestFiles
@@ -38,6 +40,31 @@ def steady_clock() -> Iterator[None]:
     """Keep a busy machine from causing timeouts in a test that runs on one asyncio loop."""
     with use_steady_clock():
         yield
+
+
+def _list_back_ends() -> list[object]:
+    """Return the seeds of the virtual back end, and None for real processes. A failing test has its seed in its name."""
+    seeds = [pytest.param(int(seed), id=f"seed{seed}") for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
+    return [*seeds, pytest.param(None, id="processes", marks=pytest.mark.long)]
+
+
+@pytest.fixture(scope="module", params=_list_back_ends())
+def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
+    """Run the agents of a test in virtual time, and in the long tests as real processes."""
+    if request.param is None:
+        yield BackEnd()
+        return
+    # Imported here, because it imports the whole agent.
+    from tests.cluster.virtual_agents import run_virtual_agents
+
+    with run_virtual_agents(request.param) as virtual:
+        yield virtual
+
+
+@pytest.fixture
+def both_back_ends(back_end: BackEnd) -> None:
+    """Use `back_end`, and let each test begin with the seed. A file names this fixture in its `pytestmark`."""
+    back_end.reset()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

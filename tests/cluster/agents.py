@@ -1,4 +1,7 @@
-"""Agent processes for tests. Each has its own loopback address and uses the default ports."""
+"""Agents for tests. Each has its own loopback address and uses the default ports.
+
+They are real processes, unless a test uses the fixture `back_end` (docs/testing.md).
+"""
 
 import contextlib
 import itertools
@@ -24,6 +27,41 @@ T = TypeVar("T")
 _numbers = itertools.count(1)
 
 
+class BackEnd:
+    """Real processes and the real clock. `virtual_agents.py` has the other back end."""
+
+    def start(self, agent: "Agent") -> subprocess.Popen[bytes]:
+        with agent.log_file.open("ab") as log:
+            return subprocess.Popen([*agent.prefix, *agent.command()], stdout=log, stderr=log)
+
+    def reset(self) -> None:
+        """Prepare for the next test."""
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def send_dns(self, question: DNSRecord, address: str, *, tcp: bool, timeout: float) -> bytes:
+        response: bytes = question.send(address, DNS_PORT, tcp=tcp, timeout=timeout)
+        return response
+
+
+_back_end = BackEnd()
+
+
+@contextlib.contextmanager
+def use_back_end(back_end: BackEnd) -> Iterator[None]:
+    """Let `Agent` and `until` use this back end."""
+    global _back_end
+    previous, _back_end = _back_end, back_end
+    try:
+        yield
+    finally:
+        _back_end = previous
+
+
 def fresh_address() -> str:
     """Return a loopback address that no other test of this run uses."""
     block, number = divmod(next(_numbers), 250)
@@ -35,12 +73,12 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
 
     `what` completes the error message "waited 30 s for ...". `timeout` is in seconds.
     """
-    deadline = time.monotonic() + timeout
+    deadline = _back_end.now() + timeout
     last: object = None
     is_last = False
     while not is_last:
         # The last call begins after the deadline, so that a pause of this process cannot use up the time.
-        is_last = time.monotonic() >= deadline
+        is_last = _back_end.now() >= deadline
         try:
             result = probe()
             if result:
@@ -48,7 +86,7 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
             last = result
         except (OSError, ValueError) as error:
             last = error
-        time.sleep(0.05)
+        _back_end.sleep(0.05)
     raise AssertionError(f"waited {timeout:.0f} s for {what}; last result: {last!r}")
 
 
@@ -75,8 +113,7 @@ class Agent:
         ]
 
     def start(self) -> "Agent":
-        with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen([*self.prefix, *self.command()], stdout=log, stderr=log)
+        self.process = _back_end.start(self)
         return self
 
     def signal(self, number: signal.Signals) -> None:
@@ -140,7 +177,7 @@ class Agent:
         until(lambda: self.get(key, "&stale") == value, f"{self.name} to have the new value of {key}", timeout)
 
     def dns(self, name: str, kind: str = "A", *, tcp: bool = False) -> DNSRecord:
-        return DNSRecord.parse(DNSRecord.question(name, kind).send(self.address, DNS_PORT, tcp=tcp, timeout=5))
+        return DNSRecord.parse(_back_end.send_dns(DNSRecord.question(name, kind), self.address, tcp=tcp, timeout=5))
 
     def leader(self) -> str:
         """Return the address of the leader that this agent knows. Empty if it knows none."""

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from .agents import Agent, fresh_address, until
+from .agents import Agent, BackEnd, fresh_address, until
+
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
@@ -27,7 +29,7 @@ def succeeds(agent: Agent, method: str, path: str, token: str) -> bool:
 
 
 @pytest.fixture(scope="module")
-def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
+def datacenters(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
     """Start a server in the primary datacenter dc1, one in dc2, which replicates tokens, and one in dc3, which does not."""
     folder = tmp_path_factory.mktemp("datacenters")
     addresses = [fresh_address() for _ in range(3)]
@@ -52,8 +54,8 @@ def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent
         ]
         for agent in servers:
             stack.callback(agent.kill)
+            # One after the other: dc3 would remember for `acl.token_ttl` that the primary datacenter did not know the token yet.
             agent.start()
-        for agent in servers[1:]:
             until(
                 partial(succeeds, agent, "GET", "acl/policy/name/global-management", MANAGEMENT), f"{agent.name} to have policies"
             )

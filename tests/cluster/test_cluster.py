@@ -1,4 +1,4 @@
-"""Three servers and a client as processes: consistency and availability when agents fail."""
+"""Three servers and a client: consistency and availability when agents fail."""
 
 import base64
 import signal
@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from .agents import HTTP_PORT, Agent, Cluster, running, until
+from .virtual_agents import only_processes
+
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 
 @pytest.fixture
@@ -69,6 +72,7 @@ def test_leader_failure_loses_no_data_and_writes_continue(cluster: Cluster) -> N
     assert cluster.leader() is not first
 
 
+@only_processes
 def test_data_survives_simultaneous_failure_of_all_servers(cluster: Cluster) -> None:
     client = cluster.clients[0]
     for number in range(30):
@@ -109,6 +113,7 @@ def test_minority_serves_only_stale_reads(cluster: Cluster) -> None:
     assert body.startswith(b"No cluster leader")
 
 
+@only_processes
 def test_write_wakes_stale_blocking_queries_on_follower(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     cluster.clients[0].put("watched", b"0")

@@ -6,8 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, BackEnd, until
 from .test_acl_api import MANAGEMENT, SETTINGS, call
+from .virtual_agents import only_processes
+
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 BOOTSTRAP = """
 connect { enabled = true }
@@ -27,12 +30,12 @@ sources { name = "*" action = "allow" }
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def folder(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("configuration")
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[Agent]:
+def server(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[Agent]:
     (folder / "server.hcl").write_text(SETTINGS + BOOTSTRAP)
     agent = Agent(tmp_path_factory.mktemp("entries"), "s1", "-server", "-bootstrap", f"-config-dir={folder}")
     try:
@@ -59,6 +62,7 @@ def test_reload_creates_only_missing_bootstrap_entries(server: Agent, folder: Pa
     assert call(server, "GET", "config/service-router?filter=Meta.changed==no")[1] == []
 
 
+@only_processes
 def test_intentions_from_an_hcl_file_decide_connections(server: Agent) -> None:
     connection = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
     run(server, "config write", "-", stdin=INTENTIONS)

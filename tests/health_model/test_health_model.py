@@ -26,6 +26,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from discovery.telemetry import Logs
 from discovery.telemetry.logs import LogOptions
 from tests.cluster.agents import SERF_PORT, SERVER_PORT
+from tests.cluster.virtual_time import VirtualTimeLoop
 
 from .cluster import ROOT_TOKEN, Cluster
 from .model import (
@@ -40,7 +41,6 @@ from .model import (
     ServiceDefinition,
     fold,
 )
-from .virtual_time import VirtualTimeLoop
 
 T = TypeVar("T")
 
@@ -142,7 +142,7 @@ class HealthMachine(RuleBasedStateMachine):
         logs = self.cleanup.enter_context(closing(Logs(LogOptions(), self.log)))
         folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=MEMORY_FOLDER)))
         self.loop = self.cleanup.enter_context(closing(VirtualTimeLoop(seed)))
-        self.cluster = Cluster(folder, logs)
+        self.cluster = Cluster(folder, logs, self.loop.rng)
         self.cleanup.callback(lambda: self.loop.run(self.stop()))
         self.loop.run(self.start_cluster())
 
