@@ -19,6 +19,9 @@ from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 from unittest import mock
 
+from discovery.http.connection import connection
+from discovery.http.fastpath import key_requests
+from discovery.http.request import context
 from discovery.server.replication import raft_node
 from discovery.server.replication.log_writer import Job, LogWriter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -184,10 +187,16 @@ def _patch(owner: object, name: str, virtual: Callable[..., object]) -> contextl
 
 @contextlib.contextmanager
 def patch_for_virtual_loops() -> Iterator[None]:
-    """Give the code on a virtual loop that loop's clock, random numbers, limits of log lines, and a Raft log without a thread."""
+    """Give the code on a virtual loop its own clocks, random numbers and limits of log lines, and a Raft log without a thread."""
     log = RateLimitedLog.log
     with (
         _patch(time, "monotonic", VirtualTimeLoop.time),
+        # On a busy machine, these clocks would report slow requests, and pause the parsing of gossip streams.
+        _patch(time, "thread_time", VirtualTimeLoop.time),
+        _patch(time, "perf_counter", VirtualTimeLoop.time),
+        _patch(connection, "perf_counter", VirtualTimeLoop.time),
+        _patch(key_requests, "perf_counter", VirtualTimeLoop.time),
+        _patch(context, "perf_counter", VirtualTimeLoop.time),
         _patch(os, "urandom", lambda loop, size: loop.rng.randbytes(size)),
         # `SystemRandom` and `secrets` use this name.
         _patch(random, "_urandom", lambda loop, size: loop.rng.randbytes(size)),
