@@ -69,7 +69,7 @@ _UNSUPPORTED: Final = {
     **dict.fromkeys(("Peer", "PeerName", "SamenessGroup"), "this cluster has no peers"),
     "MergeCentralConfig": "read a proxy with its central configuration from /v1/agent/service/ of its agent",
 }
-"""Fields of Consul's requests that change the result, and that our records lack, with the explanation for the caller."""
+"""Fields of Consul's requests that change the result, and that we do not apply, with the explanation for the caller."""
 _ANY_SCOPE: Final = ("default", "*")
 _USES: Final = {
     (key := go_msgpack.encode(name)): re.compile(key + rb"(?![\xa0\xc0\xc2]" + (rb"|\xa7default)" if name in _SCOPES else b")"))
@@ -96,8 +96,14 @@ def refuse_unsupported(value: object, record_type: object) -> None:
     for name, item in ((_to_text(key), _to_text(item)) for key, item in value.items()):
         if name in declared:
             refuse_unsupported(item, declared[name])
-        elif item and name in _UNSUPPORTED and not (name in _SCOPES and item in _ANY_SCOPE):
-            raise InvalidRequest(f"{name} {item!r:.100} is not supported: {_UNSUPPORTED[name]}")
+        else:
+            check_field(name, item)
+
+
+def check_field(name: str, value: object) -> None:
+    """Raise `InvalidRequest` if a field of Consul's requests has a value that our servers cannot apply."""
+    if value and name in _UNSUPPORTED and not (name in _SCOPES and value in _ANY_SCOPE):
+        raise InvalidRequest(f"{name} {value!r:.100} is not supported: {_UNSUPPORTED[name]}")
 
 
 def _to_text(value: Any) -> Any:

@@ -187,7 +187,8 @@ async def test_fields_that_would_be_dropped_are_refused(rig: Rig) -> None:
         ("DiscoveryChain.Get", {"Name": "web", "EvaluateInNamespace": "other"}, "EvaluateInNamespace"),
         ("Intention.Get", {"Exact": names | {"SourcePartition": "other"}}, "SourcePartition"),
     ):
-        assert str(await rig.call(method, fields)).startswith(f"{name} "), method
+        # The prefix marks an error of the leader, to which the request was forwarded.
+        assert str(await rig.call(method, fields)).removeprefix("rpc error making call: ").startswith(f"{name} "), method
     write = {"KV": {"Verb": "set", "DirEnt": {"Key": "a"}}}
     for method, others in (("Txn.Apply", [write]), ("Txn.Read", [])):
         reply = await rig.call(method, {"Ops": [*others, {"KV": None, "Session": {"Verb": "delete", "Session": {"ID": ROOT}}}]})

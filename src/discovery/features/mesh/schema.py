@@ -199,6 +199,7 @@ class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
 
     name: str = always(str)
     evaluate_in_datacenter: str = always(str)
+    evaluate_in_namespace: str = always(str)
     override_mesh_gateway: MeshGateway = always(MeshGateway)
     override_protocol: str = always(str)
     override_connect_timeout: int = always(int)

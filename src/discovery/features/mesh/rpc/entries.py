@@ -37,6 +37,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import in_batches, load_module
 from discovery.telemetry import fields
 from discovery.transport.filtering import load_parser
+from discovery.wire.consul_forms import check_field
 
 from . import access
 
@@ -201,6 +202,7 @@ async def _filter_entries(request: r.ConfigEntryQuery, reply: r.IndexedConfigEnt
 
 
 def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResult[Chain]:
+    check_field("EvaluateInNamespace", q.evaluate_in_namespace)
     authority = store.feature(MeshState).connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
