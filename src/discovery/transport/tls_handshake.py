@@ -178,6 +178,7 @@ def is_from_added_authority(session: ssl.SSLObject) -> bool:
     if sys.version_info >= (3, 13):
         chain = session.get_verified_chain()
     else:
+        # Python 3.11 and 3.12 have the method only on the inner object.
         unpublished = session._sslobj.get_verified_chain() or ()  # type: ignore[attr-defined]
         chain = [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in unpublished]
     return not chain or chain[-1] in context.added_authorities
