@@ -28,6 +28,9 @@ entries:
 The commit proves that the leader was not deposed before the loss, so its log has all entries that the server helped to commit. It
 also ends every election in which the server voted before the loss: a majority now has an entry that those candidates lack. The
 need for this is shown in Michael et al., "Recovering Shared Objects Without Stable Storage" (2017).
+
+With more than three servers, that majority may not include such a candidate, whose term then remains unknown. The server can vote
+again in that term, but its earlier vote can no longer elect a leader. To exclude this, a rebuild would need all voters.
 """
 
 from __future__ import annotations
