@@ -206,6 +206,7 @@ class Server:
             self.store,
             peers=lambda: self.replica.configuration.ids(),
             servers=lambda: find_servers(gossip.members(), options.datacenter),
+            is_leader=lambda: self.replica.is_leader,
         ).require
 
     def _are_tokens_outdated(self) -> bool:

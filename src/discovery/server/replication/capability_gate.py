@@ -17,11 +17,17 @@ class CapabilityGate:
     """Comparison of a capability with the gossip tags of the `servers`. `peers` returns the ids in the Raft configuration."""
 
     def __init__(
-        self, store: StateStore, *, peers: Callable[[], Iterable[ServerId]], servers: Callable[[], Iterable[ServerMember]]
+        self,
+        store: StateStore,
+        *,
+        peers: Callable[[], Iterable[ServerId]],
+        servers: Callable[[], Iterable[ServerMember]],
+        is_leader: Callable[[], bool],
     ) -> None:
         self._store = store
         self._peers = peers
         self._servers = servers
+        self._is_leader = is_leader
         self._available_until: dict[str, float] = {}
 
     def require(self, capability: Capability) -> None:
@@ -39,5 +45,6 @@ class CapabilityGate:
         peers = set(self._peers())
         servers = [server for server in self._servers() if server.status == ALIVE or server.id in peers]
         older = [server.name for server in servers if capability.name not in server.capabilities]
-        unseen = set() if capability.disposable else peers - {server.id for server in servers}
+        # Gossip never tells a follower about a peer that had failed before. The leader may know that peer, so it decides.
+        unseen = peers - {server.id for server in servers} if self._is_leader() and not capability.disposable else set()
         return sorted([*older, *unseen])
