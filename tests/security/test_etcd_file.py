@@ -4,7 +4,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -38,10 +38,10 @@ def create_member(folder: Path, name: str, addresses: dict[str, str], state: str
     return Member(folder, name, text, addresses[name])
 
 
-@pytest.fixture(scope="module")
-def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
+@contextmanager
+def run_protected_members(folder: Path) -> Iterator[list[Member]]:
     """Run three members. The operator has opened the HTTP port of the last two, so at least one of these is a follower."""
-    folder, addresses = tmp_path_factory.mktemp("members"), {name: fresh_address() for name in ("m1", "m2", "m3")}
+    addresses = {name: fresh_address() for name in ("m1", "m2", "m3")}
     members = [create_member(folder, name, addresses) for name in addresses]
     for member in members[1:]:
         member.flags += ("-http-port=8500", f'-hcl=addresses {{ http = "{member.address} unix://{folder}/{member.name}.sock" }}')
@@ -54,6 +54,12 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
         for member in members:
             etcdctl(member.address, ROOT, "put", "a", "hidden")
         yield members
+
+
+@pytest.fixture(scope="module")
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
+    with run_protected_members(tmp_path_factory.mktemp("members")) as started:
+        yield started
 
 
 def test_ports_that_etcd_lacks_are_closed(members: list[Member]) -> None:
@@ -109,14 +115,15 @@ async def test_address_of_a_server_is_not_enough_to_forward_writes(members: list
     assert etcdctl(members[0].address, ROOT, "get", "a") == "a\nhidden\n"
 
 
-def test_new_server_needs_member_add(members: list[Member], tmp_path: Path) -> None:
-    intruder = Agent(tmp_path, "server", "-server", f"-retry-join={members[0].address}")
-    joining = create_member(tmp_path, "m4", {"m1": members[0].address, "m4": fresh_address()}, "existing")
-    etcdctl(members[0].address, ROOT, "member", "add", "m4", f"--peer-urls=http://{joining.address}:2380")
-    with run_members([intruder, joining]):
-        until(lambda: any("etcdctl member add" in member.log() for member in members), "the refusal", 60)
-        until(lambda: f"{joining.address}:2380" in members[1].http("GET", "/v1/status/peers"), "the announced member", 60)
-        assert f"{intruder.address}:8300" not in members[1].http("GET", "/v1/status/peers")
+def test_new_server_needs_member_add(tmp_path: Path) -> None:
+    with run_protected_members(tmp_path) as members:
+        intruder = Agent(tmp_path, "server", "-server", f"-retry-join={members[0].address}")
+        joining = create_member(tmp_path, "m4", {"m1": members[0].address, "m4": fresh_address()}, "existing")
+        etcdctl(members[0].address, ROOT, "member", "add", "m4", f"--peer-urls=http://{joining.address}:2380")
+        with run_members([intruder, joining]):
+            until(lambda: any("etcdctl member add" in member.log() for member in members), "the refusal", 60)
+            until(lambda: f"{joining.address}:2380" in members[1].http("GET", "/v1/status/peers"), "the announced member", 60)
+            assert f"{intruder.address}:8300" not in members[1].http("GET", "/v1/status/peers")
 
 
 def test_client_agent_cannot_remove_members(members: list[Member], tmp_path: Path) -> None:
@@ -130,13 +137,12 @@ def test_client_agent_cannot_remove_members(members: list[Member], tmp_path: Pat
 async def test_range_processes_serve_only_servers(members: list[Member]) -> None:
     def find_range() -> Any:
         ranges = members[1].http("GET", "/v1/operator/range/list")["Ranges"]
-        if not ranges:
-            members[1].http("POST", "/v1/operator/range/prefix/ranged/", {})
         return next((each for each in ranges if each["Healthy"] and each["Replicas"]), None)
 
+    members[1].http("POST", "/v1/operator/range/prefix/ranged/", {}, timeout=60)
     row = until(find_range, "the range", 120)
     for member in members[1:]:
-        until(partial(member.put, "ranged/a", b"value"), "a write", 60)
+        assert member.put("ranged/a", b"value")
     pool, refusals = RpcPool(Dialer(None, bind_address=members[1].address)), []
     try:
         for member in members:
