@@ -57,7 +57,6 @@ from .members import (
 )
 from .messages import Ack, Alive, Dead, ErrorResponse, IndirectPing, Kind, Message, Nack, NodeRecord, NodeState, Ping, Suspect
 from .packets import Packet, PacketCodec
-from .rejected_peers import RejectedPeers
 from .security import Protection
 from .streams import (
     PushPull,
@@ -107,6 +106,25 @@ _MAX_META_BYTES: Final = 512
 _WARNING_INTERVAL_SECONDS: Final = 10.0
 _MAX_WARNINGS: Final = 100
 _MAX_PROBE_DURATIONS: Final = 256
+_MAX_PEERS: Final = 64
+_MAX_AGE_SECONDS: Final = 60.0
+
+
+class RejectedPeers:
+    """Latest rejection of the most recent peers, by IP address. It shows an operator why a member is missing."""
+
+    def __init__(self) -> None:
+        self._rejections: dict[str, tuple[float, str]] = {}
+
+    def record(self, host: str, reason: str, now: float) -> None:
+        self._rejections.pop(host, None)
+        self._rejections[host] = (now, reason)
+        if len(self._rejections) > _MAX_PEERS:
+            del self._rejections[next(iter(self._rejections))]
+
+    def recent(self, now: float) -> dict[str, str]:
+        """Return the rejection reasons of the last minute, by IP address."""
+        return {host: reason for host, (when, reason) in self._rejections.items() if now - when <= _MAX_AGE_SECONDS}
 
 
 class GossipWarning(NamedTuple):

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.config.load import INHERITED_DEFAULTS, Sources, load
 from discovery.features.migration.from_consul.agents import find_problems
-from discovery.features.migration.from_consul.settings import InheritedSettings, inherit_settings
+from discovery.features.migration.from_consul.command import InheritedSettings, inherit_settings
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType
 from discovery.model.agent import MemberInfo

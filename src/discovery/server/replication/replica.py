@@ -25,6 +25,7 @@ from discovery.model import commands as c
 from discovery.model.capabilities import Capability
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address, RaftIndex, ServerId
+from discovery.model.requests import DelaysReply
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Raft, Ready, Role
 from discovery.raft.errors import MalformedMessage, NotLeader, RaftError
@@ -48,9 +49,9 @@ from discovery.storage.force_configuration import is_forced
 from discovery.storage.log import LogStore
 from discovery.tasks import BackgroundTasks, read_in_thread
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.delays import Delays
 
 from .disk_space import DiskSpace
-from .leader_delays import LeaderDelays
 from .log_retention import AppliedEntries, compute_trailing_limit
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
@@ -69,6 +70,32 @@ Send = Callable[[ServerId, bytes], None]
 
 Leadership = tuple[Role, int, str | None]
 """Role of this server, current term, and id of the leader."""
+
+
+class LeaderDelays:
+    """Periods in which the leader waited for its disk or its followers. `loop` has the delays of the event loop."""
+
+    def __init__(self, loop: Delays) -> None:
+        self._loop = loop
+        self._disk = Delays()
+        self._replication = Delays()
+        self._confirmation = Delays()
+
+    def update(self, raft: Raft, *, is_writing: bool, oldest_round: int | None) -> None:
+        """Record what the leader is waiting for. Time in which both the disk and the followers work counts for the disk."""
+        commit = raft.commit_index if raft.role is Role.LEADER and raft.commit_index < raft.last_index else None
+        self._disk.track(commit if is_writing else None)
+        self._replication.track(None if is_writing else commit)
+        self._confirmation.track(oldest_round)
+
+    def report(self) -> DelaysReply:
+        now = time.monotonic()
+        return DelaysReply(
+            loop=self._loop.relative_to(now),
+            disk=self._disk.relative_to(now),
+            replication=self._replication.relative_to(now),
+            confirmation=self._confirmation.relative_to(now),
+        )
 
 
 class MessageRefused(Exception):

@@ -2,17 +2,23 @@
 
 import time
 from pathlib import Path
+from typing import Final
 
-from discovery.cli.client import StatusError
+from discovery.cli.client import RequestError, StatusError
 from discovery.config.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
 from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
 from discovery.daemon.certificates import read_certificates
 from discovery.model.server_members import RELEASE_TAG
+from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
 from .findings import Finding, Findings, Level
-from .handshakes import check_handshakes
 from .target import OtherNodeError, Target
+
+_ACTION: Final = (
+    "Give both agents certificates of the same authority, and that authority in ca_file. "
+    'See "Failed connections" in docs/certificates.md.'
+)
 
 
 def check_configuration(target: Target) -> Findings:
@@ -98,3 +104,21 @@ def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Fin
 def _describe_validity(file: str, subject: str, days_left: float) -> str:
     validity = f"expires in {days_left:.1f} days" if days_left > 0 else f"expired {-days_left:.1f} days ago"
     return f"{file} ({subject}) {validity}."
+
+
+def check_handshakes(target: Target) -> Findings:
+    """Check the TLS handshakes between agents. They can fail although each certificate is valid, and gossip works."""
+    if not target.is_responding:
+        return
+    names = {member["Addr"]: member["Name"] for member in target.members}
+    for host, text in target.description.get("Stats", {}).get("tls_failures", {}).items():
+        yield Finding(Level.ERROR, f"The agent {names.get(host, f'at {host}')} cannot use this server: {text}.", _ACTION)
+    if target.is_server:
+        return
+    try:
+        # This request needs no token, which a client could not confirm without a server.
+        target.client.get("/v1/status/leader")
+    except RequestError as error:
+        # The check of Raft reports other errors.
+        if found := FAILED_HANDSHAKE.search(str(error)):
+            yield Finding(Level.ERROR, f"The agent cannot use the servers: {found[0]}.", _ACTION)

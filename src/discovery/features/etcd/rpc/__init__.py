@@ -1,17 +1,19 @@
 """Server side of the etcd API. A server installs it if the API is enabled, if its state has etcd data, or if another one calls.
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
-when history ends. `membership.py` changes the members, and `autopilot.py` keeps autopilot from undoing that.
+when history ends. `membership.py` changes the members.
 `takeover.py` restores the database in a folder of `etcdutl snapshot restore`. `reader.py` serves the web interface.
 """
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import ACL
 from discovery.features.etcd import schema
+from discovery.features.etcd.state.backend import Backend
+from discovery.model.identifiers import ServerId
 from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY, WRITE, Rule, requires
 from discovery.server.context import ServerContext
+from discovery.server.leader.autopilot import AutopilotHooks
 
-from .autopilot import create_hooks
 from .backend import ServerBackend
 from .protection import EtcdProtection
 from .reader import EtcdReader
@@ -46,3 +48,29 @@ def install(server: ServerContext) -> ServerBackend:
     server.autopilot.hooks = create_hooks(server, backend)
     backend.start(server.tasks)
     return backend
+
+
+def create_hooks(server: ServerContext, backend: Backend) -> AutopilotHooks:
+    """Return the rules that keep autopilot from changing what the clients of etcd's API have decided about the members.
+
+    They follow from the replicated state, so they also hold at a leader on which the API is off.
+    """
+
+    def is_api_offered() -> bool:
+        return server.agent_options.etcd.enabled or any(map(backend.find_published, backend.roster.members))
+
+    def may_promote(server_id: ServerId) -> bool:
+        member = backend.roster.find_by_server(server_id)
+        return member is None or not (member.awaits_promotion or backend.roster.is_removed(server_id))
+
+    def was_added(server_id: ServerId) -> bool:
+        member = backend.roster.find_by_server(server_id)
+        return member is not None and member.announcement is not None and not server.identities.enabled
+
+    return AutopilotHooks(
+        keeps_dead_servers=is_api_offered,
+        # Gossip needs no cluster id, so it must not do what the port refuses.
+        keeps_votes=lambda: server.find_restriction() is not None,
+        may_promote=may_promote,
+        skips_stabilization=was_added,
+    )

@@ -4,7 +4,8 @@ import asyncio
 import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
 from discovery.server.context import ServerContext
+from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -37,7 +39,6 @@ from .compaction import Compactor
 from .gossip_keys import GossipKeys
 from .leader import EtcdLeader
 from .membership import Membership, raise_refusal
-from .stored_id import StoredId
 from .takeover import Takeover
 
 T = TypeVar("T")
@@ -46,6 +47,25 @@ _RETRY_SECONDS: Final = 0.05
 _PUBLISH_INTERVAL: Final = 1.0
 _MAX_FORWARDED_BYTES: Final = 16 << 20
 """Size of the unfinished forwarded writes from which further ones wait. The leader closes connections when its buffers fill."""
+
+
+class StoredId:
+    """Copy of the own member id, in the folder of the Raft log. `value` is `default` if the file is missing or damaged.
+
+    A restarted server applies its log only when it has a leader, but reports its id before.
+    """
+
+    def __init__(self, directory: Path, default: int) -> None:
+        self._file = directory / "etcd-member-id"
+        self.value = default
+        with suppress(OSError, ValueError):
+            self.value = int(read_surviving_text(self._file), 16)
+
+    async def save(self, member_id: int) -> None:
+        """Write the id if it has changed. Raises `OSError`."""
+        if member_id != self.value:
+            await asyncio.to_thread(atomic_write, self._file, f"{member_id:x}\n".encode())
+            self.value = member_id
 
 
 class ServerBackend:

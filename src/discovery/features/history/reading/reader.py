@@ -1,6 +1,8 @@
 """Pages of this agent's history, limited in rows, bytes and time."""
 
 import asyncio
+import base64
+import hashlib
 import sqlite3
 import time
 from collections.abc import Callable
@@ -8,6 +10,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
+from cryptography.fernet import Fernet, InvalidToken
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
@@ -21,7 +24,6 @@ from discovery.tasks import in_batches
 
 from . import health
 from .access import Visibility
-from .cursors import Cursors
 from .selection import Selection, find_start
 
 T = TypeVar("T")
@@ -30,6 +32,27 @@ MAX_PAGE_BYTES: Final = 2 << 20
 """Size of the stored rows at which a page ends."""
 MAX_PAGE_SECONDS: Final = 1.0
 """Time after which the search for visible rows ends. The next page continues it."""
+
+
+class Cursors:
+    """Cursors of one table in the file with the id `secret`. They end with the name of the `agent`, which servers can read.
+
+    They are encrypted, because the ids of rows would tell a client how many rows are hidden from it.
+    """
+
+    def __init__(self, secret: str, table: str, agent: str) -> None:
+        self._cipher = Fernet(base64.urlsafe_b64encode(hashlib.sha256(f"{secret} {table}".encode()).digest()))
+        self._agent = agent
+
+    def encode(self, row_id: int) -> str:
+        return f"{self._cipher.encrypt(row_id.to_bytes(8)).decode()}.{self._agent}"
+
+    def decode(self, cursor: str) -> int | None:
+        """Return the id of the last row that was examined, or None if the cursor is not from this table."""
+        try:
+            return int.from_bytes(self._cipher.decrypt(cursor.partition(".")[0].encode()))
+        except InvalidToken:
+            return None
 
 
 class _Found(NamedTuple):

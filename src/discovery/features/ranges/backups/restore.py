@@ -1,7 +1,7 @@
 """Restore of a cluster that has ranges, or of an archive that has some. The main leader executes it.
 
 1. It adds a `STAGED` range for each one in the archive, and loads the rows. Until step 2, a failure changes nothing for clients.
-2. The core replaces the main state. That marks the old ranges as `RETIRED` and the new ones as `RESTORED` (`state/restore.py`).
+2. The core replaces the main state. That marks the old ranges as `RETIRED` and the new ones as `RESTORED` (`merge_tables`).
 3. The old ranges stop serving, and the main group raises its state index above theirs.
 4. The new ranges serve their keys, at state indexes above that.
 

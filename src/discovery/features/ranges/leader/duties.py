@@ -1,12 +1,14 @@
 """All that the leader of a range does besides executing requests."""
 
+import asyncio
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
+from discovery.features.ranges.logic.split_point import find_split_key
 from discovery.features.ranges.process.group import RangeGroup
 from discovery.features.ranges.schema import SetMaxSize
 from discovery.features.ranges.schema.leader import HAND_OVER
@@ -16,12 +18,48 @@ from discovery.model import commands as c
 from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
 from discovery.server.access.call import SERVERS_ONLY
+from discovery.tasks import run_in_steps
 from discovery.telemetry import fields
 
 from . import moves
 from .link import LeaderLink
 from .members import Members
-from .splits import SplitPoint
+
+_CHECK_SECONDS: Final = 0.5
+_REPEAT_FRACTION: Final = 8
+"""A search reads many keys, so it is repeated only after the size has changed by this part of the split size."""
+
+
+class SplitPoint:
+    """Search for the key at which to split the range. `key` is empty if the range is small enough, or cannot be split."""
+
+    def __init__(self, group: RangeGroup) -> None:
+        self._group = group
+        self._searched: tuple[object, ...] = ()
+        self._has_warned = False
+        self.key = ""
+
+    async def update(self) -> None:
+        """Search if that is due, and wait until it may be due again."""
+        group = self._group
+        prefix, state = group.host.table.find_prefix_of(group.range_id), group.store.feature(State)
+        if prefix is None or not prefix.depth:
+            await group.host.wait_for_table()
+            return
+        situation = state.ownership, prefix.split_size, state.size * _REPEAT_FRACTION // prefix.split_size
+        if state.size <= prefix.split_size or group.host.table.find_move(group.range_id):
+            self.key, self._searched = "", ()
+        elif situation != self._searched:
+            self.key = await run_in_steps(find_split_key(group.store.kv.ordered.view().chunks(), state.size, prefix))
+            self._searched = situation
+            if not self.key and not self._has_warned:
+                self._has_warned = True
+                values = fields(range=group.range_id, size_bytes=state.size, split_size_bytes=prefix.split_size)
+                group.log.warning(
+                    "range is above the split size, but stays whole: it has one key group, or their names are too long",
+                    extra=values,
+                )
+        await asyncio.sleep(_CHECK_SECONDS)
 
 
 def install(group: RangeGroup) -> None:

@@ -11,6 +11,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.client_identities import ClientIdentityResolver
@@ -22,12 +24,15 @@ from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address, join_child_address
+from discovery.model.identifiers import Address, ServerId, join_child_address
 from discovery.model.methods import Method, Reply, Request
+from discovery.raft.messages import Configuration
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.access.port import PortGate
+from discovery.server.replication.peers_file import PEERS_FILE
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
+from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
@@ -37,13 +42,12 @@ from .. import FEATURE
 from ..backups.views import Views
 from ..schema import Range, RangeReplica, RangeTable
 from ..state import create_range_store
-from .addresses import find_raft_address, list_addresses, raft_id
+from .addresses import find_raft_address, list_addresses, parse_raft_id, raft_id
 from .directories import Directories
 from .group import RangeGroup, RunningReplica
 from .group_client import GroupClient
 from .messages import Assignment, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
 from .port import Port
-from .recovery import is_recovery_due, write_peers_file
 from .server_check import ServerCheck
 from .server_link import ServerLink
 
@@ -278,3 +282,18 @@ async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets
     async for message in messages:
         host.receive(message)
     await host.stop()
+
+
+def is_recovery_due(table: RangeTable, replica_id: int, configuration: Configuration) -> bool:
+    """Return whether a replica must drop the other members, after the loss of the majority. The table may be outdated.
+
+    Members that were added after the recovery have ids that the table of that time had not given out, so none is done twice.
+    """
+    members = (parse_raft_id(each.id) for each in configuration.servers)
+    is_chosen = any(row.recovery == replica_id for row in table.ranges)
+    return is_chosen and any(each != replica_id and each < table.next_id for each in members)
+
+
+def write_peers_file(directory: Path, own_id: ServerId, address: Address) -> None:
+    """Make a stopped replica the only member from its next start on. Raises `OSError`."""
+    atomic_write(directory / PEERS_FILE, msgspec.json.encode([{"id": own_id, "address": address}]), 0o600)

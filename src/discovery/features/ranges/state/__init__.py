@@ -6,11 +6,14 @@ have the two sides of a move, and `table.py` has the range table.
 
 from collections.abc import Iterator, Mapping
 from functools import reduce
-from typing import Any, Self
+from typing import Any, Final, Self
+
+from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
-from discovery.features.ranges.schema.backups import RemoveRetired, Retire
-from discovery.features.ranges.schema.spans import Ownership
+from discovery.features.ranges.schema import DROPPED, RangeTable
+from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
+from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.model import commands as c
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.feature import Schema
@@ -25,12 +28,12 @@ from discovery.state.tables import Steps
 from discovery.state.txn import TxnOutcome, apply_txn
 
 from .owner import GROUP, Owner
-from .restore import merge_tables, remove_retired, retire
 from .source import CHUNK_KEYS, Source
 from .table import TABLE, StoredTable
 from .target import Target, store_copy
 
 __all__ = ["GROUP", "TABLE", "State", "create_range_store"]
+_LAST_MOVE_ID: Final = (1 << 63) - 1
 
 
 class State(FeatureState):
@@ -280,3 +283,39 @@ def create_range_store(schema: Schema) -> StateStore:
 
 def _prepare_range(database: Database) -> None:
     database.feature(State).become_range()
+
+
+def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:
+    """Return the table after a restore: the prefixes of the backup, and the ranges that exist in this cluster.
+
+    The id before `next_id` is unused, and above that of every move in both tables.
+    """
+    spans = {row.span for row in saved.ranges}
+    return RangeTable(
+        next_id=max(saved.next_id, replaced.next_id) + 1,
+        prefixes=saved.prefixes,
+        ranges=tuple(
+            replace(row, phase=RESTORED if row.phase == STAGED and row.span in spans else RETIRED) for row in replaced.ranges
+        ),
+        draining=replaced.draining,
+    )
+
+
+def retire(core: CoreTables, owner: Owner, command: Retire) -> Steps[int]:
+    """Make a range whose move attempt has ended serve nothing for good, and return its state index."""
+    span = span_of(command.prefix)
+    owner.ownership, owner.size, owner.move = Ownership(), 0, None
+    owner.set_phase(_LAST_MOVE_ID, 0, DROPPED)
+    for _ in core.kv.remove_between(span.start, span.end):
+        yield
+    core.kv.record_transfer(command.prefix)
+    return core.changes.index
+
+
+def remove_retired(core: CoreTables, stored: StoredTable, command: RemoveRetired) -> None:
+    table = stored.get()
+    core.changes.index = max(core.changes.index, command.index + 1)
+    for prefix in sorted({row.prefix for row in table.ranges if row.phase == RETIRED}):
+        # The main group may serve these keys now, and clients still have indexes of the range.
+        core.kv.record_transfer(prefix)
+    stored.put(replace(table, ranges=tuple(row for row in table.ranges if row.phase != RETIRED)))
