@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.cluster.agents import SERVER_PORT, Agent
 from tests.transport.certificates import Authority
 
-from discovery.daemon.views import SPREAD_SECONDS
+from discovery.daemon.forwarding.views import SPREAD_SECONDS
 from discovery.model import methods
 from discovery.model.acl import PermissionsRequest
 from discovery.model.errors import DiscoveryError

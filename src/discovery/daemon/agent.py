@@ -50,11 +50,11 @@ from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
-from .client import ClientMode
 from .control import Control
 from .errors import StartFailed, opening
 from .events import UserEvents
 from .features import EnabledFeatures
+from .forwarding.client import ClientMode
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id

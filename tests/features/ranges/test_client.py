@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.daemon.client_features import ClientContext
+from discovery.daemon.forwarding.client_features import ClientContext
 from discovery.features.ranges import client
 from discovery.features.ranges.process import addresses
 from discovery.features.ranges.process.group_client import GroupClient

@@ -13,7 +13,7 @@ from discovery.acl import syntax
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, TokenUnknown
 from discovery.acl.rules import InvalidRules
 from discovery.acl.settings import AccessOptions
-from discovery.daemon.client_identities import ClientIdentityResolver
+from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods

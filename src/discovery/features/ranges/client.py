@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.daemon.client_features import ClientContext
+from discovery.daemon.forwarding.client_features import ClientContext
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.methods import Method
 from discovery.model.requests import QueryOptions

@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
-from discovery.daemon.client_identities import ClientIdentityResolver
+from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
 from discovery.daemon.garbage_collection import collect_when_grown
 from discovery.features.ranges.schema.backups import OPEN_VIEW, OpenViewReply, OpenViewRequest
 from discovery.features.ranges.schema.control import ReplicaReport

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-from discovery.daemon.client_identities import ClientIdentityResolver
+from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
 from discovery.features.ranges.logic.freshness import CHECK_SECONDS, Freshness
 from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, FIND_SESSIONS, SessionsRequest
 from discovery.model.errors import DiscoveryError

@@ -13,6 +13,7 @@ import msgspec
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.daemon.lookups import as_timely_reply, limit_silence
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
@@ -42,7 +43,6 @@ from discovery.transport.tls import Tls
 from . import consul_permissions
 from .client_features import ClientFeatures
 from .client_identities import ClientIdentityResolver
-from .lookups import as_timely_reply, limit_silence
 from .shared_queries import SharedQueries
 from .views import Views
 

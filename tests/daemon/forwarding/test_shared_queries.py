@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery.daemon.shared_queries import SharedQueries
+from discovery.daemon.forwarding.shared_queries import SharedQueries
 from discovery.model import methods
 from discovery.model.errors import NoServers
 from discovery.model.records import DirEntry

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from discovery.daemon.consul_permissions import read_permissions
+from discovery.daemon.forwarding.consul_permissions import read_permissions
 from discovery.model import methods
 from discovery.model.acl import (
     AclLink,

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from discovery.acl.identity import is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.daemon import views
-from discovery.daemon.client import ClientMode
-from discovery.daemon.views import ViewReply
+from discovery.daemon.forwarding import views
+from discovery.daemon.forwarding.client import ClientMode
+from discovery.daemon.forwarding.views import ViewReply
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.delegate import WatchedReply

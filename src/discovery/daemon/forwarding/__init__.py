@@ -1,0 +1,1 @@
+"""Counterpart of `server/` in a client agent: `client.py` forwards requests, and the other modules reduce their number."""
