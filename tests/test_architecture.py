@@ -16,7 +16,7 @@ SOURCE = Path(__file__).parent.parent / "src" / "discovery"
 
 PACKAGES: dict[str, set[str]] = {
     "model": set(),
-    "tasks": set(),
+    "tasks": {"model"},
     "testing": set(),
     "client": set(),
     "telemetry": set(),

@@ -174,7 +174,6 @@ async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -
         token=str,
         delegate=cast(Any, Broken()),
         publish=lambda status, output: published.put_nowait((status, output)),
-        rng=random.Random(1),
         spawn=start_task,
     )
     check.start()

@@ -1,7 +1,8 @@
 """Background tasks, their failures, and long work on the event loop.
 
 No task dies unnoticed: start each with `start_task` or `BackgroundTasks.spawn`, which log and count an unexpected exception. Run
-a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be repeated.
+a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be repeated. `follow` repeats a
+blocking query.
 
 Raft shares the event loop, so no callback may take more than 50 ms of processor time. Long work is a generator that this module
 runs with pauses; `python -m benchmarks.loop_callbacks` finds callbacks that take longer. Large libraries and features
@@ -10,6 +11,7 @@ are imported in a thread (`load_module`), so restart an agent after upgrading it
 
 import asyncio
 import logging
+import random
 import re
 import threading
 import time
@@ -21,8 +23,10 @@ from contextvars import Context, ContextVar
 from functools import partial
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
+
+from discovery.model.errors import DiscoveryError
 
 _log = logging.getLogger(__name__)
 
@@ -177,6 +181,67 @@ def _drop_cancellation(task: asyncio.Task[Any]) -> None:
         # A task hands its exception to the first caller, and creates new ones for the others.
         with suppress(asyncio.CancelledError):
             task.result()
+
+
+class Pacing(NamedTuple):
+    """Pauses of `follow`, in seconds. Those after errors and refusals are random, between half of the value and the value."""
+
+    max_retry_seconds: float = 1.0
+    first_retry_seconds: float = 0.25
+    """Pause after the first error. It doubles with each further one in a row, up to `max_retry_seconds`."""
+    refusal_seconds: float = 30.0
+    unchanged_seconds: float = 1.0
+    """Time between the starts of two reads, while a server does not block."""
+    keeps_index: bool = False
+    """Whether the read after an error waits for the former index, so that a lagging server cannot return older data."""
+
+
+async def follow(
+    read: Callable[[int], Awaitable[int | None]],
+    pacing: Pacing,
+    on_error: Callable[[DiscoveryError, float], object] | None = None,
+    *,
+    index: int = 0,
+    is_refusal: Callable[[DiscoveryError], bool] = lambda _: False,
+    is_fatal: Callable[[DiscoveryError], bool] = lambda _: False,
+) -> None:
+    """Repeat a blocking query, from `index` on.
+
+    `read` waits for a change after the given index (0: it does not wait), and uses the reply. It returns the index of that
+    reply, or None to end the loop. A different index is followed without a pause, also a lower one, which a restore causes.
+
+    `on_error` receives each `DiscoveryError` of `read`, and the seconds until the next read. That read does not wait, because
+    another server may have different data at the same index. Errors that `is_refusal` accepts have their own pause.
+
+    Raises the errors that `is_fatal` accepts, all of them if there is no `on_error`, and the other exceptions of `read`.
+    """
+    clock, retry_seconds, was_early = asyncio.get_running_loop().time, pacing.first_retry_seconds, False
+    while True:
+        started = clock()
+        try:
+            reached = await read(index)
+        except DiscoveryError as error:
+            if on_error is None or is_fatal(error):
+                raise
+            retry_seconds = min(retry_seconds, pacing.max_retry_seconds)
+            longest = pacing.refusal_seconds if is_refusal(error) else retry_seconds
+            # All agents lose a server at the same moment, and must not return together.
+            pause = random.uniform(longest / 2, longest)
+            on_error(error, round(pause, 2))
+            index, retry_seconds, was_early = index if pacing.keeps_index else 0, 2 * retry_seconds, False
+        else:
+            if reached is None:
+                return
+            # With index 0, the next query would not block.
+            reached = max(1, reached)
+            pause = started + pacing.unchanged_seconds - clock()
+            is_early = reached == index and pause > 0
+            # One early reply is normal, for example after a change of permissions, and must not delay the next change.
+            must_pause = is_early and was_early
+            index, retry_seconds, was_early = reached, pacing.first_retry_seconds, is_early
+            if not must_pause:
+                continue
+        await asyncio.sleep(pause)
 
 
 class BackgroundTasks:

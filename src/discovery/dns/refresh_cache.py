@@ -12,6 +12,7 @@ Only stale reads (Consul's default for DNS) are cached, because their replies ma
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +21,7 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, QueryMeta, QueryOptions
-from discovery.tasks import cancel_task, start_task
+from discovery.tasks import Pacing, cancel_task, follow, start_task
 
 from .interfaces import Catalog, CatalogReply, QueryT
 
@@ -34,6 +35,8 @@ WAIT_SECONDS: Final = 2.0
 _GRACE_SECONDS: Final = 1.0
 MAX_SILENCE_SECONDS: Final = WAIT_SECONDS * 17 / 16 + _GRACE_SECONDS
 """Time without a response after which a reply is invalid. Servers extend the wait by up to a sixteenth."""
+_PACING: Final = Pacing(unchanged_seconds=0.05)
+"""A reply counts as current during a pause, so that is short."""
 MAX_CACHED_REPLIES: Final = 512
 _MAX_RECENT_LOOKUPS: Final = 2048
 
@@ -136,9 +139,7 @@ class RefreshCache:
 
     async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> None:
         try:
-            while self._clock() - lookup.last_used < IDLE_SECONDS:
-                if not await self._await_change(lookup, method, request):
-                    break
+            await follow(partial(self._await_change, lookup, method, request), _PACING, index=lookup.cached.reply.index or 1)
         except (DiscoveryError, TimeoutError):
             # The next lookup calls the server again, and its caller gets the error.
             pass
@@ -146,17 +147,20 @@ class RefreshCache:
             del self._lookups[key]
             lookup.cached.watch.fired = True
 
-    async def _await_change(self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> bool:
-        """Execute one blocking query. Return False if a view answers the lookup from now on."""
+    async def _await_change(
+        self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions, index: int
+    ) -> int | None:
+        """Execute one blocking query, and return its index. None: the lookup is unused, or a view answers it from now on."""
+        if self._clock() - lookup.last_used >= IDLE_SECONDS:
+            return None
         cached = lookup.cached
-        min_index = max(1, cached.reply.index)
-        blocking = msgspec.structs.replace(request, min_query_index=min_index, max_query_time=int(WAIT_SECONDS * 1e9))
+        blocking = msgspec.structs.replace(request, min_query_index=index, max_query_time=int(WAIT_SECONDS * 1e9))
         started = self._clock()
         async with asyncio.timeout(MAX_SILENCE_SECONDS):
             result = await self._delegate.call_watched(method, blocking)
         # Views of other datacenters answer only blocking queries.
         if result.watch is not None and request.datacenter == self._datacenter:
-            return False
+            return None
         reply = result.reply
         # Another datacenter returns other rows at the same index if the permissions of the token have changed there.
         if reply.index == cached.reply.index and _list_rows(reply) == _list_rows(cached.reply):
@@ -166,4 +170,4 @@ class RefreshCache:
         else:
             lookup.cached = CachedReply(reply, Validity())
             cached.watch.fired = True
-        return True
+        return int(reply.index)

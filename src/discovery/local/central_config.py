@@ -6,6 +6,7 @@ The entries are stored in the data directory, so that proxies have the same sett
 import asyncio
 import logging
 from collections.abc import Callable, Set
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +17,7 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryQuery
-from discovery.tasks import BackgroundTasks, Pauses, cancel_task, keep_running
+from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_merge import EntryName, list_entry_names, merge_defaults
@@ -27,10 +28,7 @@ from .settings import Settings
 
 _log = RateLimitedLog(logging.getLogger(__name__))
 
-_RETRY_SECONDS: Final = 2.0
-_REFUSAL_RETRY_SECONDS: Final = 30.0
-_MIN_QUERY_SECONDS: Final = 1.0
-"""Minimum time between two queries that return the same index."""
+_PACING: Final = Pacing(max_retry_seconds=2.0)
 
 
 class _Key(NamedTuple):
@@ -96,32 +94,24 @@ class CentralConfig:
                 self._folder.remove(key.storage_key)
 
     async def _watch(self, key: _Key) -> None:
-        index = 0
-        while True:
-            try:
-                index = await self._read(key, index)
-            except DiscoveryError as error:
-                index, pause = 0, _REFUSAL_RETRY_SECONDS if is_refusal(error) else _RETRY_SECONDS
-                _log.warning(
-                    "central configuration not read, will retry", entry="/".join(key.name), error=error, retry_seconds=pause
-                )
-                await asyncio.sleep(pause)
+        def warn(error: DiscoveryError, seconds: float) -> None:
+            _log.warning(
+                "central configuration not read, will retry", entry="/".join(key.name), error=error, retry_seconds=seconds
+            )
+
+        await follow(partial(self._read, key), _PACING, warn, is_refusal=is_refusal)
 
     async def _read(self, key: _Key, index: int) -> int:
         """Wait for an entry that is newer than `index`, apply it, and return its index."""
-        tokens, loop = self._settings.tokens, asyncio.get_running_loop()
+        tokens = self._settings.tokens
         token = key.token or (tokens.file_token if key.is_from_file else tokens.default)
         kind, name = key.name
         query = ConfigEntryQuery(
             datacenter=self._settings.datacenter, token=token, kind=kind, name=name, allow_stale=True, min_query_index=index
         )
-        started = loop.time()
         reply = await self._delegate.call(methods.CONFIG_ENTRY_GET, query)
         await self._apply(key, reply.entries[0] if reply.entries else {})
-        new_index = reply.index or 1
-        if new_index == index:
-            await asyncio.sleep(started + _MIN_QUERY_SECONDS - loop.time())
-        return new_index
+        return reply.index
 
     async def _apply(self, key: _Key, entry: dict[str, Any]) -> None:
         watch = self._watches[key]

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 from .identifiers import compute_event_index
 
 INDEX_VARIABLE: Final = "CONSUL_INDEX"
-_FIRST_RETRY_SECONDS: Final = 5.0
-_MAX_RETRY_SECONDS: Final = 180.0
+FIRST_RETRY_SECONDS: Final = 5.0
+MAX_RETRY_SECONDS: Final = 180.0
 _WITHOUT_VALUE: Final = ("",)
 _KEY_TYPES: Final = ("key", "keyprefix")
 _PAIR_FIELDS: Final = ("Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value", "Session")
@@ -106,7 +106,7 @@ class WatchProgress:
         """Return the seconds to wait before the next request. They grow with each failure in a row."""
         self._failures += 1
         self._blocking = {}
-        return min(_FIRST_RETRY_SECONDS * self._failures**2, _MAX_RETRY_SECONDS)
+        return min(FIRST_RETRY_SECONDS * self._failures**2, MAX_RETRY_SECONDS)
 
     def record_response(self, status: int, index: int, body: bytes) -> str | None:
         """Return the line of JSON for the handler, or None if nothing has changed. Raises `ValueError` if `body` is not JSON."""

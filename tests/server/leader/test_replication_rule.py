@@ -35,6 +35,7 @@ from discovery.state.acl import with_hash
 from discovery.state.config_entries import without_indexes
 from discovery.state.discovery_chain import validate_chain
 from discovery.state.store import StateStore
+from discovery.tasks import Pacing
 from tests.schema import SCHEMA
 from tests.state.store_helpers import config_entry, intention, uuid
 
@@ -184,7 +185,7 @@ class Datacenters:
 
 @pytest.fixture(scope="module", autouse=True)
 def small_batches() -> Iterator[None]:
-    with mock.patch.multiple(acl_replication, _BATCH=2, RETRY_SECONDS=0):
+    with mock.patch.multiple(acl_replication, _BATCH=2, _PACING=Pacing(max_retry_seconds=0, unchanged_seconds=0)):
         yield
 
 

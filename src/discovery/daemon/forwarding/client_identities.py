@@ -11,6 +11,7 @@ import logging
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from discovery.acl.authorizer import Authorizer
@@ -19,8 +20,8 @@ from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks, cancel_task, keep_running
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
 
@@ -30,7 +31,8 @@ _CAPACITY: Final = 1024
 """Number of tokens whose permissions are stored."""
 _UNUSED_SECONDS: Final = 300.0
 """Time without requests after which no server is queried for changes any more. The last permissions remain for an outage."""
-_RETRY_SECONDS: Final = 1.0
+_PACING: Final = Pacing(max_retry_seconds=1.0)
+"""A token that was deleted during an outage must stop working within a second after it."""
 _GRACE_SECONDS: Final = 5.0
 _MIN_WAIT_SECONDS: Final = 1.0
 
@@ -224,49 +226,44 @@ class ClientIdentityResolver:
 
     async def _receive_changes(self, secret: str, known: _Known) -> None:
         """Keep the permissions of a token up to date while it is in use."""
-        while self._known.get(secret) is known and (secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS):
-            started = self._clock()
-            try:
-                reply = await self._wait_for_change(secret, known)
-                if not reply.found:
-                    break
-                identity = self._identify(reply)
-            except (DiscoveryError, TimeoutError) as error:
-                if isinstance(error, DiscoveryError) and is_refusal(error):
-                    break
-                if known.is_connected:
-                    _log.warning(
-                        "no server confirms the permissions of a token, acl.down_policy applies until one does",
-                        extra=fields(accessor=known.identity.accessor_id, down_policy=self._options.down_policy, error=error),
-                    )
-                known.is_connected = False
-                self._last_error = describe_error(error)
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-            has_changed = reply.index != known.index
-            if identity.authorizer.key != known.identity.authorizer.key:
-                self._notify(secret)
-            known.update(identity, reply, self._clock())
-            known.is_connected = True
-            if not has_changed:
-                # A server that does not block would otherwise be flooded.
-                await asyncio.sleep(started + _MIN_WAIT_SECONDS - self._clock())
-        else:
-            known.task = None
-            return
+        index = max(1, known.index) if known.is_connected else 0
+        read = partial(self._receive_change, secret, known)
+        try:
+            await follow(read, _PACING, partial(self._on_error, known), index=index, is_fatal=is_refusal)
+        except DiscoveryError:
+            if self._known.get(secret) is known:
+                del self._known[secret]
+            self._notify(secret)
         known.task = None
-        if self._known.get(secret) is known:
-            del self._known[secret]
-        self._notify(secret)
 
-    async def _wait_for_change(self, secret: str, known: _Known) -> Permissions:
-        """Return the permissions after a change, or after the time for which they may be cached."""
+    async def _receive_change(self, secret: str, known: _Known, index: int) -> int | None:
+        """Store the permissions after a change, or after the time for which they may be cached. None: the token is unused."""
+        is_used = secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS
+        if not is_used or self._known.get(secret) is not known:
+            return None
         wait_seconds = max(_MIN_WAIT_SECONDS, self._options.cache_ttl)
         request = PermissionsRequest(
-            datacenter=self._datacenter,
-            token=secret,
-            min_query_index=max(1, known.index) if known.is_connected else 0,
-            max_query_time=int(wait_seconds * 1e9),
+            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=int(wait_seconds * 1e9)
         )
-        async with asyncio.timeout(wait_seconds * 17 / 16 + _GRACE_SECONDS):
-            return await self._wait(request)
+        try:
+            async with asyncio.timeout(wait_seconds * 17 / 16 + _GRACE_SECONDS):
+                reply = await self._wait(request)
+        except TimeoutError as error:
+            raise RequestFailed(describe_error(error)) from None
+        if not reply.found:
+            raise TokenUnknown
+        identity = self._identify(reply)
+        if identity.authorizer.key != known.identity.authorizer.key:
+            self._notify(secret)
+        known.update(identity, reply, self._clock())
+        known.is_connected = True
+        return reply.index
+
+    def _on_error(self, known: _Known, error: DiscoveryError, _seconds: float) -> None:
+        if known.is_connected:
+            _log.warning(
+                "no server confirms the permissions of a token, acl.down_policy applies until one does",
+                extra=fields(accessor=known.identity.accessor_id, down_policy=self._options.down_policy, error=error),
+            )
+        known.is_connected = False
+        self._last_error = describe_error(error)

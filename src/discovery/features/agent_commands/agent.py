@@ -1,6 +1,5 @@
 """Execution of the commands that reach this agent through the servers. `model.agent_commands` describes the steps."""
 
-import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator
@@ -15,6 +14,7 @@ from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
+from discovery.tasks import Pacing, follow
 from discovery.telemetry import fields
 
 from . import schema as a
@@ -22,8 +22,8 @@ from . import schema as a
 _log = logging.getLogger("discovery.daemon")
 
 _WAIT_NS: Final = 60 * 10**9
-_MIN_PAUSE_SECONDS: Final = 0.05
-_MAX_PAUSE_SECONDS: Final = 3.0
+_PACING: Final = Pacing(max_retry_seconds=3.0, first_retry_seconds=0.1, unchanged_seconds=0.05, keeps_index=True)
+"""The index returns to `NO_COMMANDS_INDEX` after each command, so that consecutive ones count as unchanged replies."""
 
 
 @asynccontextmanager
@@ -51,42 +51,35 @@ class CommandReceiver:
         self._call = agent.mode.call_unmetered
         self._node = agent.options.node_name
         self._datacenter = agent.options.datacenter
-        self._refused_index = a.NO_COMMANDS_INDEX
-        """Index of the commands that the agent token was not allowed to take. They are not requested again."""
 
     async def run(self) -> None:
         """Receive commands until cancelled. Servers that do not know them get no request, because they would log it."""
-        pause = _MIN_PAUSE_SECONDS
-        while True:
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
-            try:
-                if self._has_capable_servers():
-                    await self._receive()
-                    pause = _MIN_PAUSE_SECONDS
-            except DiscoveryError as error:
-                _log.debug("waiting for commands failed, will retry", extra=fields(retry_seconds=pause, error=error))
+
+        def on_error(error: DiscoveryError, seconds: float) -> None:
+            _log.debug("waiting for commands failed, will retry", extra=fields(retry_seconds=seconds, error=error))
+
+        await follow(self._receive, _PACING, on_error, index=a.NO_COMMANDS_INDEX)
 
     def _has_capable_servers(self) -> bool:
         servers = [server for server in find_servers(self._agent.gossip.members(), self._datacenter) if server.status == ALIVE]
         return bool(servers) and all(AGENT_COMMANDS.name in server.capabilities for server in servers)
 
-    async def _receive(self) -> None:
-        query = NodeSpecificRequest(
-            node=self._node, min_query_index=self._refused_index, max_query_time=_WAIT_NS, allow_stale=True
-        )
+    async def _receive(self, refused_index: int) -> int:
+        """Wait for commands, and take them. Return their index after a refusal, so that they are not requested again."""
+        if not self._has_capable_servers():
+            raise DiscoveryError("no server is alive, or not all of them support commands")
+        query = NodeSpecificRequest(node=self._node, min_query_index=refused_index, max_query_time=_WAIT_NS, allow_stale=True)
         index = (await self._call(AGENT_COMMAND_WAIT, query)).index
-        if index == self._refused_index:
-            return
-        self._refused_index = a.NO_COMMANDS_INDEX
+        if index in (refused_index, a.NO_COMMANDS_INDEX):
+            return index
         try:
-            if index != a.NO_COMMANDS_INDEX:
-                await self._take()
+            await self._take()
         except DiscoveryError as error:
             if not is_refusal(error):
                 raise
-            self._refused_index = index
             _log.warning("command not received, give the agent token node:write for this node", extra=fields(error=error))
+            return index
+        return a.NO_COMMANDS_INDEX
 
     async def _take(self) -> None:
         # The time of the call counts towards the age, because the reply may have been delayed.

@@ -35,7 +35,7 @@ from discovery.model.records import (
     NodeService,
 )
 from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
-from discovery.tasks import BackgroundTasks, Pauses, in_batches, keep_running
+from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running
 from discovery.telemetry import fields
 
 from .assignment import CheckKey, choose_agent, find_agents
@@ -45,6 +45,7 @@ _log = logging.getLogger(__name__)
 
 _PAUSE_SECONDS: Final = 1.0
 """Time between two reads of the catalog, two comparisons of the members, and two rounds of writes."""
+_PACING: Final = Pacing(max_retry_seconds=_PAUSE_SECONDS)
 _MAX_WAIT: Final = Duration.from_seconds(10)
 """Duration of a blocking query. A new token takes effect with the next one."""
 _WARNING_PAUSE_SECONDS: Final = 600.0
@@ -241,15 +242,17 @@ class ExternalMonitor:
     # --- Catalog reads -----------------------------------------------------------------------------------------------
 
     async def _read_forever(self) -> None:
-        index = 0
-        while True:
-            try:
-                index, self._targets = await self._read(index) if self._node_name in self._agents else (0, {})
-            except DiscoveryError as error:
-                # An agent that has lost its network must not report the failures of that time afterwards.
-                index, self._targets = 0, {}
-                self._warn("external checks paused because the catalog cannot be read, will retry every second", error=error)
+        async def update(index: int) -> int:
+            index, self._targets = await self._read(index) if self._node_name in self._agents else (0, {})
             await asyncio.sleep(_PAUSE_SECONDS)
+            return index
+
+        def on_error(error: DiscoveryError, _seconds: float) -> None:
+            # An agent that has lost its network must not report the failures of that time afterwards.
+            self._targets = {}
+            self._warn("external checks paused because the catalog cannot be read, will retry every second", error=error)
+
+        await follow(update, _PACING, on_error)
 
     async def _read(self, index: int) -> tuple[int, dict[CheckKey, Target]]:
         """Wait for a change of any node or check after `index`. Return the new index, and the targets of all agents."""

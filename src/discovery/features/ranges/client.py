@@ -16,7 +16,7 @@ from discovery.daemon.forwarding.client_features import ClientContext
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.methods import Method
 from discovery.model.requests import QueryOptions
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, Pacing, follow
 from discovery.telemetry import fields
 
 from .process.calls import PROBE
@@ -28,7 +28,7 @@ from .schema.spans import MAIN
 _log = logging.getLogger(__name__)
 
 _RETRY_SECONDS: Final = 1.0
-_REFUSED_RETRY_SECONDS: Final = 30.0
+_PACING: Final = Pacing(max_retry_seconds=_RETRY_SECONDS)
 
 
 class _ClientGroups(AgentGroups):
@@ -93,27 +93,30 @@ class _ClientGroups(AgentGroups):
 
 async def run(client: ClientContext) -> None:
     options, call = client.options, client.call_unmetered
-    groups, index = _ClientGroups(client), 0
+    groups = _ClientGroups(client)
     router = RangeRouter(groups, options.performance.rpc_hold_timeout, lambda _, method, request, __: call(method, request))
+
+    async def read(index: int) -> int:
+        request = RoutesRequest(node=options.node_name, token=client.access.tokens.node_token, min_query_index=index)
+        reply = await call(ROUTES, request)
+        groups.set_table(reply.table)
+        return reply.index
+
+    def is_refusal(error: DiscoveryError) -> bool:
+        return error.status == 403
+
+    def on_error(error: DiscoveryError, _seconds: float) -> None:
+        # Without a leader the table cannot change, so it stays in use after other errors.
+        if is_refusal(error):
+            groups.set_table(RangeTable())
+            _log.warning(
+                "requests for ranges pass through a server, because the agent token lacks node:write for this node",
+                extra=fields(error=error),
+            )
+
     client.key_router = router
     try:
-        while True:
-            request = RoutesRequest(node=options.node_name, token=client.access.tokens.node_token, min_query_index=index)
-            try:
-                reply = await call(ROUTES, request)
-                groups.set_table(reply.table)
-                index = reply.index
-            except DiscoveryError as error:
-                # Without a leader the table cannot change, so it stays in use.
-                is_refused = error.status == 403
-                if is_refused:
-                    groups.set_table(RangeTable())
-                    index = 0
-                    _log.warning(
-                        "requests for ranges pass through a server, because the agent token lacks node:write for this node",
-                        extra=fields(error=error),
-                    )
-                await asyncio.sleep(_REFUSED_RETRY_SECONDS if is_refused else _RETRY_SECONDS)
+        await follow(read, _PACING, on_error, is_refusal=is_refusal)
     finally:
         if client.key_router is router:
             client.key_router = None

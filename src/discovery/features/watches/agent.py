@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 from urllib.parse import urlencode
+from zlib import crc32
 
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.http import HttpClient, HttpProbe
@@ -15,14 +16,16 @@ from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.records import PASSING
-from discovery.model.watches import INDEX_VARIABLE, WatchProgress, WatchQuery
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.model.watches import FIRST_RETRY_SECONDS, INDEX_VARIABLE, MAX_RETRY_SECONDS, WatchProgress, WatchQuery
+from discovery.tasks import BackgroundTasks, Pacing, follow, keep_running
 from discovery.telemetry import fields
+from discovery.telemetry.logs import describe_error
 
 from .validation import HttpHandler, Watch, read_watches
 
 _log = logging.getLogger(__name__)
 _OUTPUT_BYTES: Final = 4096
+_PACING: Final = Pacing(MAX_RETRY_SECONDS, FIRST_RETRY_SECONDS)
 
 
 class HandlerFailed(Exception):
@@ -114,19 +117,25 @@ class WatchRunner:
         if earlier := [task for task, handled in self._handled.items() if handled == watch]:
             await asyncio.wait(earlier)
         progress = WatchProgress(watch.query)
-        while True:
+
+        async def read(_version: int) -> int:
             try:
                 index, result = await self._query(watch.query, progress)
-            except (DiscoveryError, OSError, ValueError) as error:
-                pause = progress.record_failure()
-                _log.warning("watch failed, will retry", extra=fields(watch=watch.query.path, retry_seconds=pause, error=error))
-                await asyncio.sleep(pause)
-                continue
+            except (OSError, ValueError) as error:
+                raise RequestFailed(describe_error(error)) from None
             if result is not None:
                 handler = self._handlers.spawn(self._handle(watch, index, result))
                 self._handled[handler] = watch
                 handler.add_done_callback(self._handled.pop)
                 await asyncio.wait([handler])
+            # Some types wait for a hash instead of an index, so the next request identifies the version.
+            return crc32(urlencode(progress.params, doseq=True).encode())
+
+        def on_error(error: DiscoveryError, seconds: float) -> None:
+            progress.record_failure()
+            _log.warning("watch failed, will retry", extra=fields(watch=watch.query.path, retry_seconds=seconds, error=error))
+
+        await follow(read, _PACING, on_error)
 
     async def _query(self, query: WatchQuery, progress: WatchProgress) -> tuple[int, str | None]:
         """Wait for the next response. Return its index, and its result if that has changed."""

@@ -14,6 +14,7 @@ import logging
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -25,7 +26,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
-from discovery.tasks import cancel_task, keep_running, start_task
+from discovery.tasks import Pacing, cancel_task, follow, keep_running, start_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -38,9 +39,7 @@ UNUSED_SECONDS: Final = 3600.0
 REFRESH_WAIT_NS: Final = 600 * 10**9
 REMOTE_WAIT_NS: Final = 30 * 10**9
 """Duration of a refresh from another datacenter, which does not report every change of permissions."""
-RETRY_SECONDS: Final = 5.0
-_MIN_REFRESH_SECONDS: Final = 1.0
-"""Minimum time between two queries that return the same index. Without it, a server that does not block would be flooded."""
+_PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _DEFAULT_WAIT_SECONDS: Final = 300.0
 
 
@@ -198,27 +197,24 @@ class ReadCache:
         """Repeat the query while its reply is in use. Then remove the entry."""
         is_local = is_decided_locally(method, request, self._datacenter)
         is_shared, wait_ns = is_local and self._identities.enabled, REFRESH_WAIT_NS if is_local else REMOTE_WAIT_NS
-        while self._clock() - entry.used_at < UNUSED_SECONDS:
-            query = msgspec.structs.replace(request, min_query_index=entry.reply.index or 1, max_query_time=wait_ns)
-            started = self._clock()
-            try:
-                reply = await self.delegate.call(method, query)
-            except DiscoveryError as error:
-                if is_refusal(error):
-                    break
-                _log.info(
-                    "background refresh failed, will retry", extra=fields(method=method, retry_seconds=RETRY_SECONDS, error=error)
-                )
-                entry.failing_since = entry.failing_since or self._clock()
-                await asyncio.sleep(RETRY_SECONDS)
-                continue
-            has_changed = reply.index != query.min_query_index
+
+        async def read(index: int) -> int | None:
+            if self._clock() - entry.used_at >= UNUSED_SECONDS:
+                return None
+            query = msgspec.structs.replace(request, min_query_index=index, max_query_time=wait_ns)
+            reply = await self.delegate.call(method, query)
             if not self._is_current(key, entry):
-                break
+                return None
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
-            entry.update(entry.reply if is_shared and not has_changed else reply)
-            if not has_changed:
-                await asyncio.sleep(started + _MIN_REFRESH_SECONDS - self._clock())
+            entry.update(entry.reply if is_shared and reply.index == index else reply)
+            return int(reply.index)
+
+        def on_error(error: DiscoveryError, seconds: float) -> None:
+            _log.info("background refresh failed, will retry", extra=fields(method=method, retry_seconds=seconds, error=error))
+            entry.failing_since = entry.failing_since or self._clock()
+
+        with suppress(DiscoveryError):
+            await follow(read, _PACING, on_error, index=entry.reply.index or 1, is_fatal=is_refusal)
         if self._entries.get(key) is entry:
             del self._entries[key]
         entry.is_dropped = True

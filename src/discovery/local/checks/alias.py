@@ -5,7 +5,6 @@ watches the catalog with blocking queries. So does an alias of a local service t
 """
 
 import asyncio
-import random
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
@@ -13,18 +12,17 @@ import msgspec
 
 from discovery.model import methods
 from discovery.model.delegate import Delegate
-from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method, Reply
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.requests import NodeSpecificRequest
-from discovery.tasks import cancel_task
+from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
 
 from .result import Publish, Result, Spawn, critical, critical_on_failure, passing
 
 _REFRESH_SECONDS: Final = 60.0
-"""Duration of a blocking query, and the longest pause after failures."""
-_FAILURES_BEFORE_BACKOFF: Final = 3
+"""Duration of a blocking query."""
+_PACING: Final = Pacing(max_retry_seconds=60.0)
 _SEVERITY: Final = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 
 
@@ -114,7 +112,6 @@ class RemoteAlias:
         token: Callable[[], str],
         delegate: Delegate,
         publish: Publish,
-        rng: random.Random,
         spawn: Spawn,
         own_id: str = "",
     ) -> None:
@@ -127,7 +124,6 @@ class RemoteAlias:
         self._token = token
         self._delegate = delegate
         self._publish = publish
-        self._rng = rng
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
 
@@ -138,17 +134,12 @@ class RemoteAlias:
         cancel_task(self._task)
 
     async def _run(self) -> None:
-        index, failures = 0, 0
         while True:
             with critical_on_failure(self._publish):
-                try:
-                    index, failures = await self._update(index), 0
-                    continue
-                except DiscoveryError as error:
-                    self._publish(CRITICAL, f"Failure checking alias: {error.text}")
-            index, failures = 0, failures + 1
-            excess = max(0, failures - _FAILURES_BEFORE_BACKOFF)
-            await asyncio.sleep(min(_REFRESH_SECONDS, 2.0**excess) * (0.5 + self._rng.random() / 2))
+                await follow(
+                    self._update, _PACING, lambda error, _: self._publish(CRITICAL, f"Failure checking alias: {error.text}")
+                )
+            await asyncio.sleep(RESTART_SECONDS)
 
     async def _update(self, index: int) -> int:
         """Wait until the catalog is newer than `index`, publish the status, and return the new index."""
@@ -160,7 +151,7 @@ class RemoteAlias:
             self._publish(*aggregate_status(self._service_id, self._node, has_service, reply.health_checks, self._own_id))
         else:
             self._publish(CRITICAL, f"Node {self._node} could not be found")
-        return int(reply.index) if reply.index >= index else 0
+        return reply.index
 
     async def _call(self, method: Method[NodeSpecificRequest, Reply], index: int) -> Reply:
         request = msgspec.structs.replace(self._request, min_query_index=index, token=self._token())

@@ -168,6 +168,5 @@ def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: Ch
         token=lambda: spec.token or environment.tokens.default,
         delegate=environment.delegate,
         publish=lambda status, output: publish(status, output[:limit]),
-        rng=environment.rng,
         spawn=environment.spawn,
     )

@@ -26,14 +26,14 @@ from discovery.server.replication.replica import Replica
 from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.store import StateStore
 from discovery.state.tables import with_indexes
-from discovery.tasks import BackgroundTasks, in_batches
+from discovery.tasks import BackgroundTasks, Pacing, follow, in_batches
 from discovery.telemetry import fields
 
 from . import choose_copy_wait_ns, propose, propose_groups
 
 _BATCH: Final = 200
 _LISTED_PER_SECOND: Final = 20_000
-RETRY_SECONDS: Final = 1.0
+_PACING: Final = Pacing(max_retry_seconds=1.0)
 _HIDDEN: Final = "the replication token needs acl:write to read the secrets of tokens"
 
 T = TypeVar("T")
@@ -60,8 +60,8 @@ class AclReplicator:
         self._call = call
         self._log = log
         self._indexes = {"policies": 0, "roles": 0, "tokens": 0}
-        self._queries: dict[str, dict[str, int]] = {}
-        """Index and wait of the next query of each list. Without them, the query returns at once."""
+        self._waits_ns: dict[str, int] = {}
+        """Duration of the next blocking query of each list."""
         self._compared: dict[str, int] = {}
         """Result of `_identify_pair` by accessor, for the tokens whose copy is current although its hash differs."""
         self._last_success = self._last_error = 0
@@ -90,7 +90,6 @@ class AclReplicator:
             await asyncio.Event().wait()
         tasks = BackgroundTasks()
         self._indexes = dict.fromkeys(self._indexes, 0)
-        self._queries.clear()
         self._is_running = True
         try:
             rounds = [self._replicate_policies, self._replicate_roles]
@@ -101,43 +100,46 @@ class AclReplicator:
             self._is_running = False
             await tasks.cancel_all()
 
-    async def _repeat(self, replicate: Callable[[], Awaitable[None]]) -> None:
-        """Repeat a round forever. Log only the first of several failures."""
+    async def _repeat(self, replicate: Callable[[int], Awaitable[int]]) -> None:
+        """Repeat a round, which takes and returns the index of a list. Log only the first of several failures."""
         has_failed = False
-        while True:
-            try:
-                await replicate()
-                self._last_success = time.time_ns()
-                has_failed = False
-            except NoLeader:
-                raise
-            except DiscoveryError as error:
-                self._last_error, self._last_error_message = time.time_ns(), error.text
-                if not has_failed:
-                    self._log.warning(
-                        "replication of ACLs from the primary datacenter failed, will retry",
-                        extra=fields(datacenter=self._primary, error=error),
-                    )
-                has_failed = True
-                await asyncio.sleep(RETRY_SECONDS)
+
+        async def run_round(index: int) -> int:
+            nonlocal has_failed
+            index = await replicate(index)
+            self._last_success, has_failed = time.time_ns(), False
+            return index
+
+        def on_error(error: DiscoveryError, _seconds: float) -> None:
+            nonlocal has_failed
+            self._last_error, self._last_error_message = time.time_ns(), error.text
+            if not has_failed:
+                self._log.warning(
+                    "replication of ACLs from the primary datacenter failed, will retry",
+                    extra=fields(datacenter=self._primary, error=error),
+                )
+            has_failed = True
+
+        await follow(run_round, _PACING, on_error, is_fatal=lambda error: isinstance(error, NoLeader))
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
-    def _query(self, kind: str) -> dict[str, Any]:
-        """Return the fields of a query that waits for the next change of a list, unless the last round has failed."""
-        return {**self._request(), **self._queries.pop(kind, {})}
+    def _query(self, kind: str, index: int) -> dict[str, Any]:
+        """Return the fields of a query that waits for a change of a list after `index`."""
+        return {**self._request(), "min_query_index": index, "max_query_time": self._waits_ns.get(kind, 0)}
 
     def _request(self) -> dict[str, Any]:
         return {"datacenter": self._primary, "token": self._options.tokens.replication}
 
-    def _finish(self, kind: str, index: int, length: int, errors: Sequence[str]) -> None:
+    def _finish(self, kind: str, index: int, length: int, errors: Sequence[str]) -> int:
         if errors:
             raise RequestFailed(f"some {kind} were not copied: {errors[0]}")
         self._indexes[kind] = index
-        self._queries[kind] = {"min_query_index": index, "max_query_time": choose_copy_wait_ns(length)}
+        self._waits_ns[kind] = choose_copy_wait_ns(length)
+        return index
 
-    async def _replicate_policies(self) -> None:
-        listed = await self._call(self._primary, methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies")))
+    async def _replicate_policies(self, index: int) -> int:
+        listed = await self._call(self._primary, methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies", index)))
         remote = {policy.id: policy for policy in listed.policies or ()}
         local = dict((await self._read_state()).policies.rows)
         # Nothing is deleted before the changed policies are here, because one of them may have taken over a denial.
@@ -150,20 +152,20 @@ class AclReplicator:
         changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
         groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
-        self._finish("policies", listed.index, len(remote), await propose_groups(self._replica, groups))
+        return self._finish("policies", listed.index, len(remote), await propose_groups(self._replica, groups))
 
-    async def _replicate_roles(self) -> None:
-        listed = await self._call(self._primary, methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles")))
+    async def _replicate_roles(self, index: int) -> int:
+        listed = await self._call(self._primary, methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles", index)))
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
         acl = await self._read_state()
         deleted = acl.roles.rows.keys() - remote.keys()
         changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
         groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
-        self._finish("roles", listed.index, len(remote), await propose_groups(self._replica, groups))
+        return self._finish("roles", listed.index, len(remote), await propose_groups(self._replica, groups))
 
-    async def _replicate_tokens(self) -> None:
-        request = a.TokenListRequest(include_global=True, **self._query("tokens"))
+    async def _replicate_tokens(self, index: int) -> int:
+        request = a.TokenListRequest(include_global=True, **self._query("tokens", index))
         listed = await self._call(self._primary, methods.ACL_TOKEN_LIST, request)
         remote = {token.accessor_id: token for token in listed.tokens or () if token.accessor_id}
         local = {row.accessor: row for row in (await self._read_state()).tokens.rows.values() if not row.local}
@@ -178,7 +180,7 @@ class AclReplicator:
             errors += await self._copy_tokens(batch)
         # Each change sends the whole list, so there are fewer rounds if it is long.
         await asyncio.sleep(len(remote) / _LISTED_PER_SECOND)
-        self._finish("tokens", listed.index, len(remote), errors)
+        return self._finish("tokens", listed.index, len(remote), errors)
 
     def _is_current(self, local: dict[str, a.TokenRow], stub: a.AclTokenStub) -> bool:
         own_hash = content_hash(local[stub.accessor_id])

@@ -17,7 +17,7 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
 from discovery.state.change_feed import CHECK, NODE, SERVICE
 from discovery.state.store import StateStore
-from discovery.tasks import get_scheduler, in_batches
+from discovery.tasks import Pacing, follow, get_scheduler, in_batches
 
 from .topics import Entry, Topic, Update, create_entry
 
@@ -134,8 +134,9 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
 
 async def follow_datacenter(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
     """Publish what blocking queries at the leader of another datacenter return. Raises `DiscoveryError`."""
-    while True:
-        query = replace(request, min_query_index=topic.index, max_query_time=_REMOTE_WAIT_NS)
+
+    async def read(min_index: int) -> int:
+        query = replace(request, min_query_index=min_index, max_query_time=_REMOTE_WAIT_NS)
         try:
             reply = await server.datacenters.call(request.datacenter, methods.HEALTH_SERVICE_NODES, query)
         except DiscoveryError as error:
@@ -155,3 +156,6 @@ async def follow_datacenter(server: ServerContext, topic: Topic, request: Servic
                     changes.pop(key, None)
         topic.is_filtered = reply.results_filtered_by_acls
         topic.publish(index, changes)
+        return index
+
+    await follow(read, Pacing(), index=topic.index)

@@ -18,9 +18,9 @@ async def test_pitfall_read_without_an_index_causes_no_busy_loop() -> None:
     second.close()
     await first.changed.wait()
     first.changed.clear()
-    indexes, times = zip(*[await calls.get() for _ in range(3)], strict=True)
-    assert indexes == (0, 1, 1)
-    assert times[2] - times[0] > 0.9
+    indexes, times = zip(*[await calls.get() for _ in range(4)], strict=True)
+    assert indexes == (0, 1, 1, 1)
+    assert times[3] - times[0] > 0.9
     assert not first.changed.is_set()
     first.close()
     assert not shared

@@ -21,7 +21,7 @@ from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, 
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, NoServers
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import load_module
+from discovery.tasks import Pacing, follow, load_module
 from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError
@@ -37,6 +37,8 @@ _SEARCH_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = (1.0, 5.0)
 """Range of the random time between two attempts."""
 _MAX_WAIT_SECONDS: Final = 600.0
+_RENEWAL_PACING: Final = Pacing(max_retry_seconds=5.0)
+_TRUST_PACING: Final = Pacing(max_retry_seconds=1.0)
 
 
 class CertificateRequester:
@@ -107,33 +109,33 @@ class CertificateRequester:
 
     async def _wait_until_due(self, reply: AgentCertificate) -> None:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
-        roots = reply.connect_ca_roots
-        active, index = roots.active_root_id, roots.index
+        known = reply.connect_ca_roots
         renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
-        while (remaining := renew_at - time.time()) > 0:
+
+        async def read(index: int) -> int | None:
+            if (remaining := renew_at - time.time()) <= 0:
+                return None
             query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
-            try:
-                roots = await self._delegate.call(CONNECT_CA_ROOTS, query)
-            except DiscoveryError:
-                # Without a server, there is no new certificate either.
-                await asyncio.sleep(self._rng.uniform(*_RETRY_SECONDS))
-                continue
-            if roots.active_root_id != active:
-                await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
-                return
-            index = roots.index
+            roots = await self._delegate.call(CONNECT_CA_ROOTS, query)
+            if roots.active_root_id == known.active_root_id:
+                return roots.index
+            await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
+            return None
+
+        await follow(read, _RENEWAL_PACING, _log_unread_roots, index=known.index)
 
 
 async def trust_issued_certificates(delegate: Delegate, certificates: Certificates) -> None:
     """Let this server accept the certificates of client agents, also after a change of the root. Runs until cancelled."""
-    index = 0
-    while True:
+
+    async def read(index: int) -> int:
         query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))
-        try:
-            reply = await delegate.call(CONNECT_CA_ROOTS, query)
-        except DiscoveryError as error:
-            _log.debug("root certificates not read, will retry", extra=fields(error=error))
-            await asyncio.sleep(_RETRY_SECONDS[0])
-            continue
+        reply = await delegate.call(CONNECT_CA_ROOTS, query)
         certificates.trust("".join(root.root_cert for root in reply.roots or ()))
-        index = reply.index
+        return reply.index
+
+    await follow(read, _TRUST_PACING, _log_unread_roots)
+
+
+def _log_unread_roots(error: DiscoveryError, seconds: float) -> None:
+    _log.debug("root certificates not read, will retry", extra=fields(error=error, retry_seconds=seconds))

@@ -1,10 +1,9 @@
 """Requests of the leader of a secondary datacenter to the primary one."""
 
-import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -13,11 +12,11 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, Request
 from discovery.server.access.remote_tokens import CallDatacenter
+from discovery.tasks import Pacing, follow
 from discovery.telemetry import fields
 
 _WAIT_NS: Final = 60 * 10**9
-_FIRST_RETRY_SECONDS: Final = 0.25
-_MAX_RETRY_SECONDS: Final = 4.0
+_PACING: Final = Pacing(max_retry_seconds=4.0)
 _WARNING_INTERVAL_SECONDS: Final = 600.0
 
 
@@ -49,18 +48,22 @@ class PrimaryDatacenter:
         """Execute a query that waits for a change after `index`, at most for a minute."""
         return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=min(wait_ns, _WAIT_NS)))
 
-    async def follow(self, update: Callable[[int], Awaitable[int]], warning: str) -> NoReturn:
-        """Repeat `update`, which takes and returns the index of a query. Log `warning` regularly while it fails."""
-        index, delay, last_error, warn_at = 0, _FIRST_RETRY_SECONDS, "", 0.0
-        while True:
-            try:
-                index = await update(index)
-                delay, last_error = _FIRST_RETRY_SECONDS, ""
-            except NoLeader:
-                raise
-            except DiscoveryError as error:
-                if error.text != last_error or time.monotonic() >= warn_at:
-                    self._log.warning(warning, extra=fields(primary_datacenter=self.name, error=error))
-                    last_error, warn_at = error.text, time.monotonic() + _WARNING_INTERVAL_SECONDS
-                await asyncio.sleep(delay)
-                index, delay = 0, min(2 * delay, _MAX_RETRY_SECONDS)
+    async def follow(self, update: Callable[[int], Awaitable[int]], warning: str) -> None:
+        """Repeat `update`, which takes and returns the index of a query. Log `warning` regularly while it fails.
+
+        Runs until it raises `NoLeader`.
+        """
+        last_error, warn_at = "", 0.0
+
+        async def read(index: int) -> int:
+            nonlocal last_error
+            index, last_error = await update(index), ""
+            return index
+
+        def on_error(error: DiscoveryError, _seconds: float) -> None:
+            nonlocal last_error, warn_at
+            if error.text != last_error or time.monotonic() >= warn_at:
+                self._log.warning(warning, extra=fields(primary_datacenter=self.name, error=error))
+                last_error, warn_at = error.text, time.monotonic() + _WARNING_INTERVAL_SECONDS
+
+        await follow(read, _PACING, on_error, is_fatal=lambda error: isinstance(error, NoLeader))

@@ -3,11 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.tasks import cancel_task, keep_running, report_failure, start_task
+from discovery.tasks import Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
 
 _log = logging.getLogger("discovery.xds")
@@ -15,10 +16,7 @@ _log = logging.getLogger("discovery.xds")
 T = TypeVar("T")
 P = ParamSpec("P")
 
-_RETRY_SECONDS: Final = 2.0
-_REFUSAL_RETRY_SECONDS: Final = 15.0
-_UNCHANGED_INDEX_SECONDS: Final = 1.0
-"""Minimum time between two reads that return the same index. Without it, a read that does not block would use a whole core."""
+_PACING: Final = Pacing(max_retry_seconds=2.0, refusal_seconds=15.0)
 _CHANGED_INDEX_SECONDS: Final = 0.05
 """Minimum time between any two reads, so that a burst of changes causes few updates."""
 
@@ -44,21 +42,26 @@ class Query(Generic[T]):
         cancel_task(self._task)
 
     async def _run(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
-        index, loop = 0, asyncio.get_running_loop()
-        while True:
-            started, previous = loop.time(), index
-            try:
-                index, value = await read(index)
-            except Exception as error:
-                if not isinstance(error, DiscoveryError):
-                    report_failure("query for a proxy failed, will retry", error)
-                self._publish(self.value, RequestFailed(describe_error(error)))
-                index, pause = 0, _REFUSAL_RETRY_SECONDS if self.is_refused else _RETRY_SECONDS
-            else:
-                self._publish(value, None)
-                index = max(1, index)
-                pause = _UNCHANGED_INDEX_SECONDS if index == previous else _CHANGED_INDEX_SECONDS
-            await asyncio.sleep(started + pause - loop.time())
+        await follow(
+            partial(self._update, read),
+            _PACING,
+            lambda error, _: self._publish(self.value, RequestFailed(describe_error(error))),
+            is_refusal=lambda error: self.value is None and is_refusal(error),
+        )
+
+    async def _update(self, read: Callable[[int], Awaitable[tuple[int, T]]], index: int) -> int:
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        try:
+            index, value = await read(index)
+        except DiscoveryError:
+            raise
+        except Exception as error:
+            report_failure("query for a proxy failed, will retry", error)
+            raise RequestFailed(describe_error(error)) from None
+        self._publish(value, None)
+        await asyncio.sleep(started + _CHANGED_INDEX_SECONDS - clock())
+        return index
 
     def _publish(self, value: T | None, error: DiscoveryError | None) -> None:
         if value != self.value or str(error) != str(self.error):
