@@ -76,7 +76,7 @@ class ReportingAuthorizer(Authorizer):
     __slots__ = ("_accessor_id", "_actual", "_log")
 
     def __init__(self, actual: Authorizer, accessor_id: str, log: DecisionLog) -> None:
-        self.key = f"report:{accessor_id}"
+        self.key = f"report:{accessor_id}:{actual.key}"
         self.allows_by_default = actual.allows_by_default
         self._resources = actual._resources
         self._actual = actual

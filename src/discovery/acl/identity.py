@@ -66,6 +66,17 @@ class Identity(msgspec.Struct, frozen=True):
     description: str = ""
     log: DecisionLog | None = None
 
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether this is the token of requests without one. Their replies do not tell whether results were filtered."""
+        return self.accessor_id == ANONYMOUS_ACCESSOR
+
+    @property
+    def sharing_key(self) -> str:
+        """Text that is equal for the identities that get equal results in this datacenter. See `acl.sharing`."""
+        # Each cached response needs it, so it does not call `is_anonymous`.
+        return f"{self.authorizer.key} anonymous" if self.accessor_id == ANONYMOUS_ACCESSOR else self.authorizer.key
+
     def require(self, resource: str, access: Access, name: str = "") -> None:
         """Raise `PermissionDenied` if the rules of the token do not grant this access."""
         if not self.authorizer.allows(resource, access, name):
@@ -89,7 +100,7 @@ class Identity(msgspec.Struct, frozen=True):
         target = " on an existing object that the request refers to" if hides_name else missing.name and f' on "{missing.name}"'
         lacks = f"lacks permission '{missing}'{target}"
         token = f"token {quote(self.description)}; " if self.description else ""
-        if self.accessor_id == ANONYMOUS_ACCESSOR:
+        if self.is_anonymous:
             sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
             token = ""
             if missing.resource == ACL:

@@ -291,14 +291,14 @@ class DnsServer:
     def _has_same_permissions(self) -> bool:
         """Return whether the token for lookups still has the permissions with which the cached responses were created."""
         try:
-            return self._identities.find(self._config.options.token).authorizer.key == self._permissions
+            return self._identities.find(self._config.options.token).sharing_key == self._permissions
         except DiscoveryError:
             return False
 
     async def _update_permissions(self) -> None:
         """Clear all caches if the permissions of the token for lookups have changed. Servers decide about the lookups."""
         try:
-            permissions = (await self._identities.resolve(self._config.options.token)).authorizer.key
+            permissions = (await self._identities.resolve(self._config.options.token)).sharing_key
         except DiscoveryError:
             permissions = ""
         if permissions == self._permissions:

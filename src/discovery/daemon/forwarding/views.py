@@ -21,7 +21,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, is_refusal
+from discovery.acl.identity import Identity, is_refusal
 from discovery.acl.instances import may_hide_instances
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
@@ -78,8 +78,7 @@ class _Key(NamedTuple):
     name: str
     connect: bool
     datacenter: str
-    permissions: str
-    is_anonymous: bool
+    sharing_key: str
     token: str
     """Empty, unless this agent cannot compare permissions: without ACLs, and in another datacenter."""
 
@@ -247,8 +246,7 @@ class Views:
             request.service_name,
             request.connect,
             request.datacenter if is_remote else "",
-            identity.authorizer.key,
-            identity.accessor_id == ANONYMOUS_ACCESSOR,
+            identity.sharing_key,
             request.token if is_remote or not self._identities.enabled else "",
         )
         view = self._views.get(key) or (self._start(key, request.token, service.topic) if may_start else None)
@@ -338,7 +336,7 @@ class Views:
     def _is_still_valid(self, token: str, identity: Identity) -> bool:
         """Return whether a token has the same permissions as before a wait. An expiry and an outage are not notified."""
         try:
-            return self._identities.find(token).authorizer.key == identity.authorizer.key
+            return self._identities.find(token).sharing_key == identity.sharing_key
         except DiscoveryError:
             return False
 
@@ -346,7 +344,7 @@ class Views:
         status = view.status
         assert status is not None
         may_hide = may_hide_instances(identity.authorizer, request) if _is_narrowed(request) else None
-        is_filtered = status.results_filtered_by_acls if may_hide is None else may_hide and not view.key.is_anonymous
+        is_filtered = status.results_filtered_by_acls if may_hide is None else may_hide and not identity.is_anonymous
         found = narrow_instances(view.instances, request.list_required_tags(), request.node_meta_filters, connect=request.connect)
         self._record_index(self._find_service(request), view.index)
         self._metrics.client_view_reads.inc()

@@ -52,17 +52,11 @@ class RequestPermissions:
         self._tokens = tokens
 
     def find_key(self, token: str) -> str | None:
-        """Return a text that is equal for equal permissions. `token` is that of the request, or empty.
-
-        Return None if a handler has to decide. Responses to requests without a token differ from others with the same
-        permissions, because they do not tell whether results were filtered.
-        """
-        secret = token or self._tokens.default
+        """Return `Identity.sharing_key`, or None if a handler has to decide. `token` is that of the request, or empty."""
         try:
-            key = self._identities.find(secret).authorizer.key
+            return self._identities.find(token or self._tokens.default).sharing_key
         except DiscoveryError:
             return None
-        return key if secret else f"anonymous {key}"
 
     def on_change(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the permissions of a request change. Return a function that cancels this."""

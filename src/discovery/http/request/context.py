@@ -423,7 +423,7 @@ class RequestContext:
         if not is_watched or self.pretty:
             return None
         try:
-            permissions = api.identities.find(self.token).authorizer.key if api.identities.enabled else ""
+            permissions = api.identities.find(self.token).sharing_key if api.identities.enabled else ""
         except DiscoveryError:
             permissions = self.token
         selection = [(name, *values) for name, values in params.items() if name not in _SAME_ROWS]

@@ -161,9 +161,9 @@ class ReadCache:
         """Return the key of the reply, with the token only if its permissions are not enough. Raises `TokenUnknown`."""
         if not self._identities.enabled:
             return _cache_key(method, request)
-        permissions = (await self._identities.resolve(request.token)).authorizer.key
+        permissions = (await self._identities.resolve(request.token)).sharing_key
         shared = msgspec.structs.replace(request, token="") if is_decided_locally(method, request, self._datacenter) else request
-        return _cache_key(method, shared) + _permissions_suffix(request.token, permissions)
+        return _cache_key(method, shared) + f" {permissions}".encode()
 
     def _find(self, key: bytes) -> _Entry | None:
         """Return an entry, unless the token that it was read with has other permissions now."""
@@ -177,7 +177,7 @@ class ReadCache:
         if not self._identities.enabled:
             return True
         try:
-            return key.endswith(_permissions_suffix(entry.token, self._identities.find(entry.token).authorizer.key))
+            return key.endswith(f" {self._identities.find(entry.token).sharing_key}".encode())
         except DiscoveryError:
             return False
 
@@ -230,11 +230,6 @@ def _without_caching_options(request: Any) -> Any:
 
 def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
     return method.encode() + msgspec.json.encode(request, order="deterministic")
-
-
-def _permissions_suffix(token: str, permissions: str) -> bytes:
-    """Return the part of a key that names permissions. Without a token, replies do not tell whether results were filtered."""
-    return f" {permissions} {bool(token)}".encode()
 
 
 async def _wait_for_index(entry: _Entry, request: QueryOptions) -> None:

@@ -6,7 +6,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
+from discovery.acl.identity import Identity
 from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.state.store import StateStore
@@ -71,7 +71,7 @@ class Call(msgspec.Struct, frozen=True):
 
     def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
         """Return `reply` with the statement whether something is missing. Requests without a token do not learn that."""
-        is_reported = is_filtered and self.identity.accessor_id != ANONYMOUS_ACCESSOR
+        is_reported = is_filtered and not self.identity.is_anonymous
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
 

@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, UNKNOWN_ACCESSOR, PermissionDenied
+from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
@@ -154,8 +154,8 @@ async def _filter_once(
         # The caller empties the list of `reply`.
         return replace(filtered, **{shared.field: copy(getattr(filtered, shared.field))}), shared.create_variant()
 
-    authorizer, query = call.identity.authorizer, identify_query(call.request)
-    key = ("visible", authorizer.key, authorizer.actual.key, call.identity.accessor_id == ANONYMOUS_ACCESSOR, query)
+    query = identify_query(call.request)
+    key = ("visible", call.identity.sharing_key, query)
     size = len(getattr(reply, shared.field)) * ROW_BYTES
     visible = await shared.compute_once(key, compute, lambda value: len(query) + (size if value else 0))
     if visible is None:

@@ -13,7 +13,6 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, ViewInvalid
 from discovery.model.identifiers import fold
@@ -71,7 +70,7 @@ class Subscription:
         self._topic = topic
         self._visibility = None if call is None else _find_visibility(call)
         self._may_hide = None if call is None else may_hide_instances(call)
-        self._is_anonymous = call is not None and call.identity.accessor_id == ANONYMOUS_ACCESSOR
+        self._is_anonymous = call is not None and call.identity.is_anonymous
         self._cursors = _Cursors(call, cluster_id) if call is not None and cluster_id else None
         self._digest = 0
         self._hidden_count = 0
