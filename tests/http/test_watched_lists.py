@@ -68,8 +68,9 @@ async def test_watchers_share_a_selection_from_equal_rows(api: ApiHarness, monke
 
 
 async def test_rows_of_a_selection_count_as_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    lists, rows, select = WatchedLists(), list(map(instance, range(40))), mock.AsyncMock(return_value=Selection([]))
+    rows, select = list(map(instance, range(40))), mock.AsyncMock(return_value=Selection([]))
     monkeypatch.setattr(watched_lists, "MAX_BYTES", 2 * len(rows) * ROW_BYTES)
+    lists = WatchedLists()
     for key in "abcca":
         await lists.select_once(key, rows, 1, select)
     assert select.await_count == 4
@@ -94,8 +95,9 @@ async def test_equal_values_of_another_type_are_encoded() -> None:
 
 
 async def test_memory_is_bounded(encoded: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    lists, rows = WatchedLists(), list(map(instance, range(40)))
+    rows = list(map(instance, range(40)))
     monkeypatch.setattr(watched_lists, "MAX_BYTES", len(to_json(rows)) * 2)
+    lists = WatchedLists()
     for key in "abcca":
         await encode(lists, rows, 1, key)
     assert len(encoded) == 4 * len(rows)

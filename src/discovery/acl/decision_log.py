@@ -10,6 +10,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.bounded_map import BoundedMap
+
 from .authorizer import Authorizer
 from .permissions import ACL, KEY, Access, Permission
 
@@ -35,17 +37,15 @@ class DecisionLog:
         self.counts: Counter[tuple[str, Access]] = Counter()
         """Number of refusals by resource and access, since the start of the agent."""
         self._clock = clock
-        self._refusals: dict[tuple[str, Permission], Refusal] = {}
-        self._needs: dict[str, dict[Permission, None]] = {}
+        self._refusals: BoundedMap[tuple[str, Permission], Refusal] = BoundedMap(_MAX_REFUSALS)
+        self._needs: BoundedMap[str, dict[Permission, None]] = BoundedMap(_MAX_TOKENS)
 
     def add_refusal(self, accessor_id: str, permission: Permission) -> bool:
         """Record a missing permission. Return whether it is new, so that the caller can log it once."""
         self.counts[permission.resource, permission.access] += 1
-        previous = self._refusals.pop((accessor_id, permission), None)
+        previous = self._refusals.get((accessor_id, permission))
         count = 1 if previous is None else previous.count + 1
-        self._refusals[accessor_id, permission] = Refusal(accessor_id, permission, count, self._clock())
-        if len(self._refusals) > _MAX_REFUSALS:
-            del self._refusals[next(iter(self._refusals))]
+        self._refusals.put((accessor_id, permission), Refusal(accessor_id, permission, count, self._clock()))
         return previous is None
 
     def refusals(self) -> list[Refusal]:
@@ -56,9 +56,8 @@ class DecisionLog:
         """Record a permission that a request needs, whether or not its token has it."""
         needs = self._needs.get(accessor_id)
         if needs is None:
-            needs = self._needs[accessor_id] = {}
-            if len(self._needs) > _MAX_TOKENS:
-                del self._needs[next(iter(self._needs))]
+            needs = {}
+            self._needs.put(accessor_id, needs)
         if len(needs) < _MAX_NEEDS:
             needs[permission] = None
 

@@ -6,10 +6,10 @@ spreads the load over more instances than one set of variants contains. For most
 the records need not be encoded again (`shuffled_response.py`), so that names that are seldom queried are served fast as well.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Watch
 
 MAX_VARIANTS: Final = 16
@@ -88,36 +88,23 @@ class ResponseCache:
 
     def __init__(self, holds_lease: Callable[[], bool], *, max_entries: int, max_bytes: int) -> None:
         self._holds_lease = holds_lease
-        self._max_entries = max_entries
-        self._max_bytes = max_bytes
-        self._entries: OrderedDict[bytes, tuple[CachedResponse, int]] = OrderedDict()
-        self._bytes = 0
+        self._entries: BoundedMap[bytes, CachedResponse] = BoundedMap(max_entries, max_bytes)
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def get(self, key: bytes, now: float) -> bytes | None:
         """Return a response without its id, or None if there is no valid one."""
-        entry = self._entries.get(key)
-        if entry is None:
+        cached = self._entries.get(key)
+        if cached is None:
             return None
-        cached = entry[0]
         if cached.watch.fired or now >= cached.valid_until or (cached.leader_only and not self._holds_lease()):
-            self._remove(key)
+            self._entries.pop(key)
             return None
-        self._entries.move_to_end(key)
+        self._entries.touch(key)
         return cached.next_variant(now)
 
     def add(self, key: bytes, cached: CachedResponse) -> None:
         size = len(key) + cached.memory_bytes
-        if cached.watch.fired or size > self._max_bytes // 8 or not self._max_entries:
-            return
-        if key in self._entries:
-            self._remove(key)
-        self._entries[key] = cached, size
-        self._bytes += size
-        while self._bytes > self._max_bytes or len(self._entries) > self._max_entries:
-            self._remove(next(iter(self._entries)))
-
-    def _remove(self, key: bytes) -> None:
-        self._bytes -= self._entries.pop(key)[1]
+        if size <= self._entries.max_bytes // 8 and not cached.watch.fired:
+            self._entries.put(key, cached, size)

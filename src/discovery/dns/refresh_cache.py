@@ -10,7 +10,6 @@ Only stale reads (Consul's default for DNS) are cached, because their replies ma
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -18,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model import methods
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, QueryMeta, QueryOptions
@@ -91,7 +91,7 @@ class RefreshCache:
         self._datacenter = datacenter
         self._clock = clock
         self._lookups: dict[bytes, _RefreshedLookup] = {}
-        self._recent_lookups: OrderedDict[bytes, float] = OrderedDict()
+        self._recent_lookups: BoundedMap[bytes, float] = BoundedMap(_MAX_RECENT_LOOKUPS)
 
     def __len__(self) -> int:
         return len(self._lookups)
@@ -126,10 +126,8 @@ class RefreshCache:
 
     def _record_lookup(self, key: bytes, now: float) -> bool:
         """Record a lookup. Return whether it repeats a recent one."""
-        previous = self._recent_lookups.pop(key, -REPEAT_SECONDS)
-        self._recent_lookups[key] = now
-        if len(self._recent_lookups) > _MAX_RECENT_LOOKUPS:
-            self._recent_lookups.popitem(last=False)
+        previous = self._recent_lookups.get(key, -REPEAT_SECONDS)
+        self._recent_lookups.put(key, now)
         return now - previous < REPEAT_SECONDS
 
     def _start_refresh(self, key: bytes, method: Method[Any, Any], request: QueryOptions, reply: Any) -> CatalogReply[Any]:

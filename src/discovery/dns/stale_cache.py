@@ -4,13 +4,13 @@ Source: RFC 8767, "Serving Stale Data to Improve DNS Resiliency". Only replies w
 outdated "not found" would hide services that exist.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
 from discovery.acl.identity import is_refusal
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import (
@@ -48,7 +48,7 @@ class StaleCache:
         self._catalog = catalog
         self._max_age = 0.0
         self._clock = clock
-        self._replies: OrderedDict[bytes, tuple[float, Any]] = OrderedDict()
+        self._replies: BoundedMap[bytes, tuple[float, Any]] = BoundedMap(MAX_REPLIES)
         self.cached_replies = _CachedReplies(self._get)
 
     def set_max_age(self, seconds: float) -> None:
@@ -66,7 +66,7 @@ class StaleCache:
             result = await self._catalog.call_watched(method, request)
         except DiscoveryError as error:
             if is_refusal(error):
-                self._replies.pop(_key(method, request), None)
+                self._replies.pop(_key(method, request))
             raise
         if self._max_age:
             self._store(method, request, result.reply)
@@ -74,11 +74,10 @@ class StaleCache:
 
     def _store(self, method: Method[Any, Any], request: QueryOptions, reply: Any) -> None:
         key = _key(method, request)
-        self._replies.pop(key, None)
         if _has_content(reply):
-            self._replies[key] = self._clock(), reply
-            if len(self._replies) > MAX_REPLIES:
-                self._replies.popitem(last=False)
+            self._replies.put(key, (self._clock(), reply))
+        else:
+            self._replies.pop(key)
 
     def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
         stored_at, reply = self._replies.get(_key(method, request), (0.0, None))

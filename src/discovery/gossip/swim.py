@@ -35,6 +35,8 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from discovery.model.bounded_map import BoundedMap
+
 from .broadcasts import BroadcastQueue
 from .codec import COMPOUND_OVERHEAD, MalformedMessage, encode, unpack
 from .members import (
@@ -114,13 +116,10 @@ class RejectedPeers:
     """Latest rejection of the most recent peers, by IP address. It shows an operator why a member is missing."""
 
     def __init__(self) -> None:
-        self._rejections: dict[str, tuple[float, str]] = {}
+        self._rejections: BoundedMap[str, tuple[float, str]] = BoundedMap(_MAX_PEERS)
 
     def record(self, host: str, reason: str, now: float) -> None:
-        self._rejections.pop(host, None)
-        self._rejections[host] = (now, reason)
-        if len(self._rejections) > _MAX_PEERS:
-            del self._rejections[next(iter(self._rejections))]
+        self._rejections.put(host, (now, reason))
 
     def recent(self, now: float) -> dict[str, str]:
         """Return the rejection reasons of the last minute, by IP address."""

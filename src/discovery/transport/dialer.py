@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.identifiers import split_child_address
 
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
@@ -47,7 +48,7 @@ class Dialer:
         self._bind_address = bind_address
         self._timeout = timeout
         self._datacenter = datacenter
-        self._fastest_seconds: dict[str, float] = {}
+        self._fastest_seconds: BoundedMap[str, float] = BoundedMap(_MAX_MEASURED_SERVERS)
 
     @property
     def connect_seconds(self) -> float:
@@ -65,9 +66,7 @@ class Dialer:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
         started = time.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
-        self._fastest_seconds[address] = min(time.monotonic() - started, self._fastest_seconds.pop(address, math.inf))
-        if len(self._fastest_seconds) > _MAX_MEASURED_SERVERS:
-            del self._fastest_seconds[next(iter(self._fastest_seconds))]
+        self._fastest_seconds.put(address, min(time.monotonic() - started, self._fastest_seconds.get(address, math.inf)))
         connection.transport.write(bytes([type_byte]))
         return connection
 

@@ -21,6 +21,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.bounded_map import BoundedMap
+
 from .tls_handshake import (
     AlertingContext,
     Authority,
@@ -153,15 +155,14 @@ class Tls:
         self.trusted = ""
         """Authorities in PEM that incoming connections may have besides those in the files."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
-        self._failures: dict[str, tuple[float, TlsFailure]] = {}
+        self._failures: BoundedMap[str, tuple[float, TlsFailure]] = BoundedMap(_MAX_FAILED_HOSTS)
 
     def record_handshake(self, host: str, failure: TlsFailure | None) -> None:
         """Remember why the latest incoming handshake from an IP address has failed. None: it has succeeded."""
-        self._failures.pop(host, None)
-        if failure is not None:
-            self._failures[host] = time.monotonic(), failure
-            if len(self._failures) > _MAX_FAILED_HOSTS:
-                del self._failures[next(iter(self._failures))]
+        if failure is None:
+            self._failures.pop(host)
+        else:
+            self._failures.put(host, (time.monotonic(), failure))
 
     def describe_failures(self) -> dict[str, str]:
         """Return the errors of recent incoming handshakes by IP address, for `doctor`."""

@@ -9,7 +9,6 @@ that no server has returned before.
 import asyncio
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -20,6 +19,7 @@ from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running
 from discovery.telemetry import fields
@@ -85,7 +85,7 @@ class ClientIdentityResolver:
         self._clock = clock
         self._wall_clock = wall_clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
-        self._known: OrderedDict[str, _Known] = OrderedDict()
+        self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
         self._listeners: dict[str, set[Callable[[], None]]] = {}
         self._lookups: dict[str, asyncio.Task[Identity]] = {}
         self._tasks = BackgroundTasks()
@@ -131,7 +131,7 @@ class ClientIdentityResolver:
 
     def forget_all(self) -> None:
         """Look up each token again before its next use."""
-        for secret in list(self._known):
+        for secret in list(self._known.keys()):
             self._forget(secret)
             self._notify(secret)
 
@@ -200,9 +200,9 @@ class ClientIdentityResolver:
             return None
 
     def _store(self, secret: str, reply: Permissions, confirmed_at: float) -> _Known:
-        known = self._known[secret] = _Known(self._identify(reply), reply, confirmed_at)
-        if len(self._known) > _CAPACITY:
-            self._forget(next(iter(self._known)))
+        known = _Known(self._identify(reply), reply, confirmed_at)
+        for evicted in self._known.put(secret, known):
+            cancel_task(evicted.task)
         return known
 
     def _use(self, secret: str, known: _Known, *, is_connected: bool) -> Identity:
@@ -220,7 +220,7 @@ class ClientIdentityResolver:
         return Identity(authorizer, reply.accessor_id, reply.description, self.own_decisions)
 
     def _forget(self, secret: str) -> None:
-        known = self._known.pop(secret, None)
+        known = self._known.pop(secret)
         if known is not None:
             cancel_task(known.task)
 
@@ -232,7 +232,7 @@ class ClientIdentityResolver:
             await follow(read, _PACING, partial(self._on_error, known), index=index, is_fatal=is_refusal)
         except DiscoveryError:
             if self._known.get(secret) is known:
-                del self._known[secret]
+                self._known.pop(secret)
             self._notify(secret)
         known.task = None
 

@@ -26,6 +26,7 @@ from discovery.acl.instances import may_hide_instances
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.config.options import Options
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import DiscoveryError, ViewInvalid, is_unknown_method
 from discovery.model.identifiers import fold
@@ -185,7 +186,7 @@ class Views:
         self._metrics = metrics
         self._rng = rng
         self._views: OrderedDict[_Key, _View] = OrderedDict()
-        self._services: OrderedDict[Topic, _Service] = OrderedDict()
+        self._services: BoundedMap[Topic, _Service] = BoundedMap(_MAX_SERVICES)
         self._instance_count = 0
         self._watches = Watches()
         self._tasks = BackgroundTasks()
@@ -261,10 +262,9 @@ class Views:
         topic = ("connect" if request.connect else "service", fold(request.service_name), datacenter)
         service = self._services.get(topic)
         if service is None:
-            service = self._services[topic] = _Service(topic)
-        self._services.move_to_end(topic)
-        if len(self._services) > _MAX_SERVICES:
-            self._services.popitem(last=False)
+            service = _Service(topic)
+            self._services.put(topic, service)
+        self._services.touch(topic)
         return service
 
     def _is_permitted(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:

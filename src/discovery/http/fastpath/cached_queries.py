@@ -13,7 +13,6 @@ kinds of queries:
 import asyncio
 import functools
 import re
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
@@ -26,6 +25,7 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
 from discovery.http.response.cache_policy import leader_headers
 from discovery.http.response.reply import date_header
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import LeaderContact
 from discovery.model.errors import DiscoveryError, InvalidRequest
 
@@ -76,7 +76,7 @@ class FastPath(msgspec.Struct):
     leader_contact: Callable[[], LeaderContact | None]
     wait_seconds: Callable[[int], float]
     permissions: RequestPermissions | None = None
-    repeated: OrderedDict[bytes, "RepeatedRequest"] = msgspec.field(default_factory=OrderedDict)
+    repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
     """Latest requests by their bytes, while ACLs are enabled: the permissions of a token can change at any time."""
     hits: int = 0
     """Number of requests served from the cache."""
@@ -110,9 +110,7 @@ class FastPath(msgspec.Struct):
             if self.cache.admits(data):
                 self.cache.add(data, cached)
         elif len(data) <= _REPEATED_LENGTH and (permissions := self.permissions.find_key(query.token)) is not None:
-            self.repeated[data] = RepeatedRequest(query.token, permissions, f"{query.cache_key} {permissions}")
-            if len(self.repeated) > _MAX_REPEATED:
-                self.repeated.popitem(last=False)
+            self.repeated.put(data, RepeatedRequest(query.token, permissions, f"{query.cache_key} {permissions}"))
 
     def encode(self, cached: CachedResponse) -> bytes | None:
         """Return the complete response with its current headers, or None if its cache policy does not allow to send it."""

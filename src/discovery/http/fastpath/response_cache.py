@@ -1,13 +1,13 @@
 """Cache of encoded responses, and the blocking queries that wait for one of them to change."""
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
 
 from discovery.http.response.cache_policy import CachePolicy
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import NotifyingWatch
 from discovery.telemetry import Sample
 
@@ -46,10 +46,7 @@ class ResponseCache:
     """
 
     def __init__(self, *, max_entries: int, max_bytes: int) -> None:
-        self._max_entries = max_entries
-        self._max_bytes = max_bytes
-        self._entries: OrderedDict[CacheKey, CachedResponse] = OrderedDict()
-        self._bytes = 0
+        self._entries: BoundedMap[CacheKey, CachedResponse] = BoundedMap(max_entries, max_bytes)
         self._full_bytes = max_bytes * 7 // 8
         self._candidates: set[CacheKey] = set()
         """Keys of recent requests whose responses were not stored."""
@@ -63,40 +60,30 @@ class ResponseCache:
         if cached is None:
             return None
         if cached.policy.watch.fired:
-            self._remove(key)
+            self._entries.pop(key)
             return None
-        self._entries.move_to_end(key)
+        self._entries.touch(key)
         return cached
 
     def admits(self, key: CacheKey) -> bool:
         """Return whether to store the response to a request that the cache could not serve."""
-        if len(self._entries) < self._max_entries and self._bytes < self._full_bytes:
+        entries = self._entries
+        if len(entries) < entries.max_entries and entries.total_bytes < self._full_bytes:
             return True
         candidates = self._candidates
         if key in candidates:
             return True
         if len(candidates) >= _MAX_CANDIDATES:
             candidates.clear()
-        if self._max_entries:
+        if entries.max_entries:
             candidates.add(key)
         return False
 
     def add(self, key: CacheKey, cached: CachedResponse) -> None:
         """Store a response, unless there is a valid one: it may have subscribers."""
-        size = _size(key, cached)
-        if size > self._max_bytes // 8 or not self._max_entries or cached.policy.watch.fired or self.get(key) is not None:
-            return
-        self._entries[key] = cached
-        self._bytes += size
-        while self._bytes > self._max_bytes or len(self._entries) > self._max_entries:
-            self._remove(next(iter(self._entries)))
-
-    def _remove(self, key: CacheKey) -> None:
-        self._bytes -= _size(key, self._entries.pop(key))
-
-
-def _size(key: CacheKey, cached: CachedResponse) -> int:
-    return len(key) + len(cached.start) + len(cached.rest)
+        size = len(key) + len(cached.start) + len(cached.rest)
+        if size <= self._entries.max_bytes // 8 and not cached.policy.watch.fired and self.get(key) is None:
+            self._entries.put(key, cached, size)
 
 
 class Subscriber(Protocol):

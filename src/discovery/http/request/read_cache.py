@@ -12,7 +12,6 @@ loses or changes its permissions.
 import asyncio
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -22,6 +21,7 @@ import msgspec
 from discovery.acl.identity import is_refusal
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.sharing import is_decided_locally
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
@@ -77,6 +77,11 @@ class _Entry:
         self.changed.set()
         self.changed = asyncio.Event()
 
+    def drop(self) -> None:
+        self.is_dropped = True
+        self.changed.set()
+        cancel_task(self.refresh_task)
+
 
 class ReadCache:
     """Cache of query replies. `clock` returns seconds. `datacenter` is that of this agent."""
@@ -93,7 +98,7 @@ class ReadCache:
         self._identities = identities
         self._clock = clock
         self._datacenter = datacenter
-        self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
+        self._entries: BoundedMap[bytes, _Entry] = BoundedMap(MAX_ENTRIES)
 
     async def get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply:
         """Return the reply with background refresh. A blocking query waits until the cached reply has a newer index."""
@@ -115,7 +120,7 @@ class ReadCache:
             if entry.refresh_task is None:
                 entry.refresh_task = start_task(keep_running(self._refresh, key, entry, method, query))
         else:
-            self._entries.move_to_end(key)
+            self._entries.touch(key)
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
@@ -140,7 +145,7 @@ class ReadCache:
             reply = await self.delegate.call(method, query)
         except DiscoveryError as error:
             if is_refusal(error):
-                self._entries.pop(key, None)
+                self._entries.pop(key)
             elif entry is not None and (is_allowed or age <= request.stale_if_error / 1e9):
                 return CachedReply(entry.reply, int(age))
             raise
@@ -154,8 +159,9 @@ class ReadCache:
 
     def close(self) -> None:
         """Remove all entries and stop refreshing them."""
-        while self._entries:
-            self._remove(next(iter(self._entries)))
+        for entry in self._entries.values():
+            entry.drop()
+        self._entries.clear()
 
     async def _find_key(self, method: Method[Any, Any], request: QueryOptions) -> bytes:
         """Return the key of the reply, with the token only if its permissions are not enough. Raises `TokenUnknown`."""
@@ -169,7 +175,8 @@ class ReadCache:
         """Return an entry, unless the token that it was read with has other permissions now."""
         entry = self._entries.get(key)
         if entry is not None and not self._is_current(key, entry):
-            self._remove(key)
+            self._entries.pop(key)
+            entry.drop()
             return None
         return entry
 
@@ -182,16 +189,9 @@ class ReadCache:
             return False
 
     def _store(self, key: bytes, entry: _Entry) -> _Entry:
-        self._entries[key] = entry
-        if len(self._entries) > MAX_ENTRIES:
-            self._remove(next(iter(self._entries)))
+        for evicted in self._entries.put(key, entry):
+            evicted.drop()
         return entry
-
-    def _remove(self, key: bytes) -> None:
-        entry = self._entries.pop(key)
-        entry.is_dropped = True
-        entry.changed.set()
-        cancel_task(entry.refresh_task)
 
     async def _refresh(self, key: bytes, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
         """Repeat the query while its reply is in use. Then remove the entry."""
@@ -216,7 +216,7 @@ class ReadCache:
         with suppress(DiscoveryError):
             await follow(read, _PACING, on_error, index=entry.reply.index or 1, is_fatal=is_refusal)
         if self._entries.get(key) is entry:
-            del self._entries[key]
+            self._entries.pop(key)
         entry.is_dropped = True
         entry.changed.set()
 

@@ -7,10 +7,10 @@ The rows that a filter has selected are stored in the same way.
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final
 
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import ROW_BYTES
 from discovery.model.panic_threshold import Selection
 from discovery.tasks import Pauses
@@ -28,7 +28,7 @@ _MIN_THREAD_BYTES: Final = 64 * 1024
 
 
 class _EncodedList:
-    """`encoded_rows` are stored by the `id` of their row, which `rows` keeps valid. `counted` is its part of `MAX_BYTES`."""
+    """`encoded_rows` are stored by the `id` of their row, which `rows` keeps valid."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -37,7 +37,6 @@ class _EncodedList:
         self.rows: list[Any] = []
         self.encoded_rows: dict[int, bytes] = {}
         self.body = self.compressed = b""
-        self.counted = 0
         self.candidates: tuple[int, list[Any]] = (0, [])
         """Index and rows from which `selection` was made."""
         self.selection = Selection([])
@@ -63,6 +62,10 @@ class _EncodedList:
         self.body, self.compressed = b",".join(pieces), b""
         return True
 
+    def cancel_timer(self) -> None:
+        if self.timer is not None:
+            self.timer.cancel()
+
     async def compress(self) -> bytes:
         if not self.compressed:
             body = self.body
@@ -74,8 +77,7 @@ class WatchedLists:
     """Latest bodies by query. The least recently used are evicted first."""
 
     def __init__(self) -> None:
-        self._lists: OrderedDict[Hashable, _EncodedList] = OrderedDict()
-        self._bytes = 0
+        self._lists: BoundedMap[Hashable, _EncodedList] = BoundedMap(MAX_LISTS, MAX_BYTES)
 
     async def set_body(self, reply: Reply, key: Hashable, rows: list[Any], *, compress: bool) -> bool:
         """Set the body of `reply` to the JSON of the immutable `rows`. Return False if they are too few or too long."""
@@ -107,31 +109,21 @@ class WatchedLists:
             return encoded.selection
 
     def close(self) -> None:
-        for key in list(self._lists):
-            self._remove(key)
+        for encoded in self._lists.values():
+            encoded.cancel_timer()
+        self._lists.clear()
 
     def _use(self, key: Hashable) -> _EncodedList:
-        encoded = self._lists[key] = self._lists.get(key) or _EncodedList()
-        self._lists.move_to_end(key)
-        if encoded.timer is not None:
-            encoded.timer.cancel()
-        encoded.timer = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._remove, key)
-        self._evict()
+        encoded = self._lists.get(key) or _EncodedList()
+        encoded.cancel_timer()
+        encoded.timer = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._lists.pop, key)
+        self._store(key, encoded)
         return encoded
 
     def _count(self, key: Hashable, encoded: _EncodedList) -> None:
         if self._lists.get(key) is encoded:
-            size = max(len(encoded.body), len(encoded.candidates[1]) * ROW_BYTES)
-            self._bytes += size - encoded.counted
-            encoded.counted = size
-            self._evict()
+            self._store(key, encoded)
 
-    def _evict(self) -> None:
-        while self._bytes > MAX_BYTES or len(self._lists) > MAX_LISTS:
-            self._remove(next(iter(self._lists)))
-
-    def _remove(self, key: Hashable) -> None:
-        encoded = self._lists.pop(key)
-        self._bytes -= encoded.counted
-        if encoded.timer is not None:
-            encoded.timer.cancel()
+    def _store(self, key: Hashable, encoded: _EncodedList) -> None:
+        for evicted in self._lists.put(key, encoded, max(len(encoded.body), len(encoded.candidates[1]) * ROW_BYTES)):
+            evicted.cancel_timer()

@@ -15,6 +15,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenRow
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
@@ -46,8 +47,8 @@ class RemoteTokens:
         self._options = options
         self._call = call
         self._clock = clock
-        self._known: dict[str, _Known] = {}
-        self._compared: dict[str, _Known] = {}
+        self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
+        self._compared: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
         """Tokens whose copies were equal to the originals. Later changes of a copy come from the primary datacenter."""
 
     async def find(self, secret: str) -> TokenRow | None:
@@ -59,7 +60,8 @@ class RemoteTokens:
 
     def has_current_copies(self, secret: str) -> bool:
         """Return whether `require_current_copies` has passed for a token within `acl.token_ttl`."""
-        return secret in self._compared and self._is_fresh(self._compared[secret])
+        known = self._compared.get(secret)
+        return known is not None and self._is_fresh(known)
 
     async def require_current_copies(self, token: TokenRow, acl: AccessControl) -> None:
         """Raise `PermissionDenied` unless a token, its roles and its policies in `acl` equal those of the primary datacenter."""
@@ -75,7 +77,7 @@ class RemoteTokens:
                 "Permission denied: the primary datacenter does not confirm the copies of the token, its policies and its roles"
                 f' ({problem}), and acl.down_policy is "deny". Check /v1/acl/replication and acl.tokens.replication'
             )
-        _remember(self._compared, token.secret, _Known(token, started))
+        self._compared.put(token.secret, _Known(token, started))
 
     async def _compare(self, token: TokenRow, acl: AccessControl) -> bool:
         primary, secret = self._options.primary_datacenter, self._options.tokens.replication
@@ -112,7 +114,7 @@ class RemoteTokens:
                 return self._decide_in_outage(secret, error)
             token = None
         found = _Known(None if token is None or token.local else a.build_token_row(token), self._clock())
-        _remember(self._known, secret, found)
+        self._known.put(secret, found)
         return found
 
     def _decide_in_outage(self, secret: str, error: DiscoveryError) -> _Known:
@@ -121,17 +123,11 @@ class RemoteTokens:
                 f"Permission denied: the token cannot be checked, because the primary datacenter does not respond ({error.text}),"
                 ' and acl.down_policy is "deny". Until it does, agents accept only their recovery token'
             )
-        if secret in self._known:
-            return self._known[secret]
+        if (known := self._known.get(secret)) is not None:
+            return known
         if secret == ANONYMOUS_SECRET:
             return _Known(TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET), self._clock())
         raise error
-
-
-def _remember(cache: dict[str, _Known], secret: str, known: _Known) -> None:
-    if len(cache) >= _CAPACITY:
-        del cache[next(iter(cache))]
-    cache[secret] = known
 
 
 def _list_grants(token: TokenRow, acl: AccessControl, datacenter: str) -> set[str]:

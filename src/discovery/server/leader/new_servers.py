@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
 from discovery.tasks import BackgroundTasks
@@ -38,18 +39,17 @@ class NewServers:
     def __init__(self, ping: Callable[[Address], Awaitable[object]], tasks: BackgroundTasks) -> None:
         self._ping = ping
         self._tasks = tasks
-        self._servers: dict[Address, _Attempts] = {}
+        self._servers: BoundedMap[Address, _Attempts] = BoundedMap(_MAX_SERVERS)
         self._limit = asyncio.Semaphore(_MAX_ATTEMPTS)
 
     def has_replied(self, address: Address, on_reply: Callable[[], None]) -> bool:
         """Return whether a server has replied. If not, send a request unless it is too early, and call `on_reply` later."""
         attempts = self._servers.get(address)
         if attempts is None:
-            if len(self._servers) >= _MAX_SERVERS:
-                del self._servers[next(iter(self._servers))]
-            attempts = self._servers[address] = _Attempts()
+            attempts = _Attempts()
+            self._servers.put(address, attempts)
         if attempts.has_replied:
-            del self._servers[address]
+            self._servers.pop(address)
             return True
         if not attempts.is_running and asyncio.get_running_loop().time() >= attempts.next_at:
             attempts.is_running = True

@@ -4,11 +4,11 @@ Libraries for cryptography and HTTP are imported by the first login.
 """
 
 import time
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import AuthMethod
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.tasks import load_module
 from discovery.transport.filtering import load_parser
@@ -30,7 +30,7 @@ class LoginVerifier:
     """Verifies bearer tokens, and caches the public keys of identity providers."""
 
     def __init__(self) -> None:
-        self._remote_keys: OrderedDict[tuple[str, str], RemoteKeys] = OrderedDict()
+        self._remote_keys: BoundedMap[tuple[str, str], RemoteKeys] = BoundedMap(_MAX_KEY_SETS)
 
     async def verify(self, method: AuthMethod, bearer: str) -> Attributes:
         """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed."""
@@ -66,9 +66,8 @@ class LoginVerifier:
         url, ca = (config.jwks_url, config.jwks_ca) if config.jwks_url else (config.discovery_url, config.discovery_ca)
         remote = self._remote_keys.get((url, ca))
         if remote is None:
-            remote = self._remote_keys[url, ca] = module.RemoteKeys(url, ca, is_discovery=not config.jwks_url)
-            if len(self._remote_keys) > _MAX_KEY_SETS:
-                self._remote_keys.popitem(last=False)
+            remote = module.RemoteKeys(url, ca, is_discovery=not config.jwks_url)
+            self._remote_keys.put((url, ca), remote)
         return await remote.get(key_id, algorithm)
 
 

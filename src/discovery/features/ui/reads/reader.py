@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -12,6 +12,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
 from discovery.model.requests import QueryMeta, QueryOptions
@@ -97,10 +98,10 @@ class UiReader:
         self._key_access = Access.LIST if access.requires_key_list else Access.READ
         """Access that a token needs to learn the name of a key from a list without a prefix."""
         self._searches = LongReadLimit()
-        self._caches: dict[tuple[type[RowCache], str | None], RowCache] = {}
-        """Caches by their type and the key of their authorizer. The last one was used last."""
+        self._caches: BoundedMap[tuple[type[RowCache], str | None], RowCache] = BoundedMap(_MAX_CACHES)
+        """Caches by their type and the key of their authorizer."""
         self._changes_lock = asyncio.Lock()
-        self._shared_changes: dict[tuple[object, ...], _SharedChanges] = {}
+        self._shared_changes: BoundedMap[tuple[object, ...], _SharedChanges] = BoundedMap(_MAX_SHARED_REPLIES)
         """Latest replies by permissions and request. One change wakes all open pages, which need the same reply."""
 
     async def build_service_rows(self) -> None:
@@ -125,8 +126,10 @@ class UiReader:
         if authorizer is not None and all(authorizer.allows_all(resource, Access.READ) for resource in (NODE, SERVICE)):
             authorizer = None
         key = (kind, authorizer.key if authorizer is not None else None)
-        cache = self._caches[key] = self._caches.pop(key) if key in self._caches else kind(self._store, authorizer)
-        _drop_oldest(self._caches, _MAX_CACHES)
+        cache = self._caches.get(key)
+        if cache is None:
+            cache = kind(self._store, authorizer)
+        self._caches.put(key, cache)
         return cache
 
     async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
@@ -161,14 +164,13 @@ class UiReader:
         if request.fold_below is not None and (shared := self._shared_changes.get(key)) and shared.reply.index < index:
             await asyncio.sleep(shared.rests_until - time.monotonic())
         async with self._changes_lock:
-            shared = self._shared_changes.pop(key, None)
+            shared = self._shared_changes.pop(key)
             if shared is None or shared.reply.index < index:
                 start = time.monotonic()
                 reply = await self._run(request, lambda: read(self._store, request, may_read))
                 end = time.monotonic()
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
-            self._shared_changes[key] = shared
-            _drop_oldest(self._shared_changes, _MAX_SHARED_REPLIES)
+            self._shared_changes.put(key, shared)
         return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=list(shared.reply.changes))
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
@@ -212,11 +214,6 @@ class UiReader:
                 reply: ReplyT = end.value
                 return self._build_reply(partial(replace, reply), request, reply.index or 1)
             await scheduler.wait()
-
-
-def _drop_oldest(entries: dict[Any, Any], limit: int) -> None:
-    if len(entries) > limit:
-        del entries[next(iter(entries))]
 
 
 def _may_read(authorizer: Authorizer | None, key_access: Access, resource: str, name: str) -> bool:
