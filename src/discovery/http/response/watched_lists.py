@@ -1,8 +1,10 @@
 """JSON of long lists that clients watch, for the requests that the response cache cannot serve.
 
-A client agent cannot tell whether a cached response is current, so each request passes its handler, which is cheap. The encoding
-is not. So the latest body of each query is stored with its rows. It is sent again for the same index and equal rows, and after a
-change only the rows that are new objects are encoded. The keys only help to find a body: the rows decide whether it is used.
+A client agent serves no cached responses, not even those of a view: they need the leader's lease, or the time since the last
+contact to the leader, and it has neither. So each request passes its handler, which is cheap. The encoding is not.
+
+The latest body of each query is stored with its rows. It is sent again for the same index and equal rows, and after a change
+only the rows that are new objects are encoded. The keys only help to find a body: the rows decide whether it is used.
 The rows that a filter has selected are stored in the same way.
 """
 
