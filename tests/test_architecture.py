@@ -51,7 +51,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "request", "response", "request_log", "request_metrics", "options",
     ),
     "server": (
-        "server", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
+        "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
         "execution", "leader", "external_data", "access", "replication", "timestamps",
     ),
 }  # fmt: skip

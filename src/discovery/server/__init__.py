@@ -1,5 +1,6 @@
 """Server of the cluster. `server.py` builds the parts, and `features.py` installs the `rpc.py` of features when they are needed.
 
+- `group.py` assembles a replica of a Raft group, and executes the requests of the server port. Range processes use it too.
 - `endpoints/` has the RPC methods of the core. Each is added through `context.py` with its handler and its access rule.
 - `execution/` decides which server executes a request, and whether this one may answer a read.
 - `leader/` has the tasks of the leader.

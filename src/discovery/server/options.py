@@ -25,12 +25,24 @@ COORDINATE_UPDATE_PERIOD: Final = 5.0
 """Seconds between two commands that write the collected coordinates."""
 
 
-class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
+class GroupOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of each replica of a Raft group. Times are seconds."""
+
+    datacenter: str
+    raft: RaftOptions
+    snapshots: SnapshotPolicy
+    space_reserve: SpaceReserve = SpaceReserve()
+    default_query_time: float = 300.0
+    max_query_time: float = 600.0
+    limits: Limits = Limits()
+    access: AccessOptions = AccessOptions()
+
+
+class ServerOptions(GroupOptions, frozen=True, kw_only=True):
     """Options of a server. Times are seconds."""
 
     node_id: ServerId
     node_name: str
-    datacenter: str
     directory: Path
     """Directory of the Raft log and the snapshots."""
     bind_address: str
@@ -41,20 +53,13 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     requires_address_proofs: bool = False
     """Whether a known server moves only to an address that it has signed, see `replication/address_proofs.py`."""
     bootstrap_expect: int
-    raft: RaftOptions
-    snapshots: SnapshotPolicy
-    space_reserve: SpaceReserve = SpaceReserve()
     rpc_hold_time: float = RPC_HOLD_TIME
-    default_query_time: float = 300.0
-    max_query_time: float = 600.0
     session_ttl_min: float = 10.0
-    limits: Limits = Limits()
     autopilot: AutopilotConfig = AUTOPILOT_DEFAULTS
     """Initial configuration of autopilot. The first leader stores it in the state, which then takes precedence."""
     server_health_interval: float = 2.0
     autopilot_interval: float = 10.0
     coordinate_update_period: float = COORDINATE_UPDATE_PERIOD
-    access: AccessOptions = AccessOptions()
     bootstrap_reset_file: Path | None = None
     """File in the data directory that allows another ACL bootstrap."""
     token_use_file: Path | None = None

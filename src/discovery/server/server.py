@@ -4,10 +4,10 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import AsyncIterable, Callable, Sequence
+from collections.abc import AsyncIterable, Callable
 from functools import cached_property, partial
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
@@ -16,17 +16,15 @@ from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
-from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
-from discovery.transport.rpc.backlog import caller_backlog
-from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
+from discovery.transport.rpc.batches import BATCH, BatchServer
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
@@ -36,8 +34,7 @@ from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
-from .access.guard import Guard, refuse_caller
-from .access.port import PortGate, Restriction
+from .access.port import PortGate
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
@@ -57,14 +54,10 @@ from .endpoints import (
     status,
 )
 from .endpoints.acl_base import AclService
-from .endpoints.direct_keys import ServerKeys, is_key_batch
-from .execution.blocking_queries import BlockingQueries
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
-from .execution.dispatch import Dispatcher
-from .execution.follower_reads import FollowerReads
-from .execution.lock_delays import LockDelays
 from .features import ServerFeatures
+from .group import Group
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
@@ -79,7 +72,8 @@ from .replication.bootstrap import Bootstrap
 from .replication.capability_gate import CapabilityGate
 from .replication.catch_up import CatchUpMonitor, StallMonitor
 from .replication.quorum_monitor import QuorumMonitor
-from .replication.raft_node import RaftNode, Storage
+from .replication.raft_node import Storage
+from .replication.replica import Replica
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import PortLimits, RequestLimits
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
@@ -130,7 +124,6 @@ class Server:
         self._rng = rng
         self._log = log
         self._tls = tls
-        self._tasks = BackgroundTasks()
         # Other servers recognize this one by the source address of its connections. Consul chooses the same one.
         is_any_address = ip_address(options.bind_address).is_unspecified
         self._dialer = Dialer(
@@ -144,8 +137,10 @@ class Server:
         self._datacenters = Datacenters(options.datacenter, wan_name, gossip.wan, self._forwarder)
 
         self.store = storage.store
-        self.raft_node = self._create_raft_node(storage)
-        self.replica = self.raft_node.replica
+        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self._group = group = self._create_group(storage)
+        self.raft_node, self.replica, self._tasks = group.raft_node, group.replica, group.tasks
+        self.identities, self._guard, self.blocking_queries = group.identities, group.guard, group.blocking_queries
         metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
         self.raft_node.addresses.is_trusted = self._proofs.is_trusted
@@ -155,51 +150,27 @@ class Server:
         self._quorum = QuorumMonitor(
             self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
         )
-        is_primary = options.access.primary_datacenter in ("", options.datacenter)
-        self.identities = ServerIdentityResolver(
-            self.store,
-            options.access,
-            datacenter=options.datacenter,
-            log=DecisionLog(time.time),
-            uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, log),
-            wait_for_state=self.replica.finish_replay,
-            is_state_outdated=self._are_tokens_outdated,
-            primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),
-        )
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
-        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
         self._restores = Restores(self.replica, self.store, self.duties, self._features.find_external_data)
-        self._guard = self._create_guard() if self.identities.enabled else None
         self._archive = self._create_archive()
-        self.blocking_queries = BlockingQueries(
-            self.store,
-            rng,
-            default_wait=options.default_query_time,
-            max_wait=options.max_query_time,
-            finish_entry=self.replica.finish_entry,
-        )
-        self._lock_delays = LockDelays(self.replica, self.store)
-        self.dispatcher = dispatcher = self._create_dispatcher()
+        self.dispatcher = dispatcher = group.dispatcher
         self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now
         self.leader_contact, self.confirm_consistency = dispatcher.leader_contact, dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
+        self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
         self._add_endpoints()
-        self.direct_keys = ServerKeys(self.context, self._guard, self._leader_link)
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
         self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
         self._gate = PortGate(self.context.find_restriction, lambda: self.replica.configuration.cluster_id, log)
-        self._restriction: Restriction | None = None
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, self.raft_node.addresses.is_known_host)
 
-        self.replica.hooks.leadership_acquired = self.duties.start
-        self.replica.hooks.leadership_lost = self.duties.stop
-        self.replica.hooks.applied = self._on_applied
-        self.replica.hooks.failed = failed
+        group.attach(self.context, self.duties, self._port_limits, failed)
+        self.direct_keys = group.keys
         self._announced_cluster_id = ""
         self._announce_cluster_id()
         self.replica.hooks.require_capability = CapabilityGate(
@@ -218,22 +189,39 @@ class Server:
 
     # --- Components ---
 
-    def _create_raft_node(self, storage: Storage) -> RaftNode:
+    def _create_group(self, storage: Storage) -> Group[ServerIdentityResolver]:
         options = self._options
-        return RaftNode(
+        return Group(
+            options,
+            storage,
             server_id=options.node_id,
             address=join_host_port(options.advertise_address, options.advertise_port or options.port),
-            datacenter=options.datacenter,
             directory=options.directory,
-            options=options.raft,
-            snapshot_policy=options.snapshots,
-            space_reserve=options.space_reserve,
-            storage=storage,
             dialer=self._dialer,
-            hello_timeout=options.limits.rpc_handshake_timeout,
+            create_identities=self._create_identities,
+            is_called_by_server=self._is_called_by_server,
+            load_method=self._features.load_method,
+            leader_link=self._leader_link,
+            forward_to_datacenter=self._datacenters.call,
+            hold_time=options.rpc_hold_time,
+            explain_no_leader=self._explain_no_leader,
             rng=self._rng,
             metrics=self._metrics,
             log=self._log.getChild("raft"),
+        )
+
+    def _create_identities(self, replica: Replica) -> ServerIdentityResolver:
+        options = self._options
+        is_primary = options.access.primary_datacenter in ("", options.datacenter)
+        return ServerIdentityResolver(
+            self.store,
+            options.access,
+            datacenter=options.datacenter,
+            log=DecisionLog(time.time),
+            uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, self._log),
+            wait_for_state=replica.finish_replay,
+            is_state_outdated=self._are_tokens_outdated,
+            primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),
         )
 
     def _create_bootstrap(self) -> Bootstrap:
@@ -312,39 +300,9 @@ class Server:
     def _is_called_by_server(self) -> bool:
         return is_called_by_server(self._tls, self.raft_node.addresses.is_known_host)
 
-    def _create_guard(self) -> Guard:
-        return Guard(
-            self.identities,
-            self.store,
-            finish_entry=self.replica.finish_entry,
-            is_called_by_server=self._is_called_by_server,
-            requires_key_list=self._options.access.requires_key_list,
-        )
-
     async def _ping(self, address: Address) -> None:
         """Check that there is a server at `address`. Raises `NoReply` and `RpcError`."""
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
-
-    def _create_dispatcher(self) -> Dispatcher:
-        return Dispatcher(
-            datacenter=self._options.datacenter,
-            replica=self.replica,
-            store=self.store,
-            load_method=self._features.load_method,
-            blocking_queries=self.blocking_queries,
-            leader_link=self._leader_link,
-            follower_reads=FollowerReads(
-                self.replica,
-                lambda leader, request: self._leader_link.call(leader, methods.STATUS_READ_INDEX, request),
-                self._tasks,
-            ),
-            forward_to_datacenter=self._datacenters.call,
-            hold_time=self._options.rpc_hold_time,
-            no_leader_reason=self._no_leader_reason,
-            rng=self._rng,
-            metrics=self._metrics,
-            guard=self._guard,
-        )
 
     def _create_context(self, agent_options: Options) -> ServerContext:
         options, members = self._options, self._gossip.members
@@ -366,7 +324,7 @@ class Server:
             ),
             autopilot=self.autopilot,
             dispatcher=self.dispatcher,
-            lock_delays=self._lock_delays,
+            lock_delays=self._group.lock_delays,
             leader_link=self._leader_link,
             datacenters=self._datacenters,
             tls=self._tls,
@@ -425,14 +383,14 @@ class Server:
             directory=self._options.directory,
             dialer=self._dialer,
             forwarder=self._forwarder,
-            no_leader_reason=self._no_leader_reason,
+            no_leader_reason=self._group.find_no_leader_reason,
             restores=self._restores,
             find_external_data=self._features.find_external_data,
             guard=self._guard,
         )
 
     def _create_listener(self, tls: Tls | None) -> Listener:
-        batches = BatchServer(self._schema.methods, self._execute_remote_request, self._execute_remote_batch)
+        batches = BatchServer(self._schema.methods, self._group.execute, self._group.execute_batch)
         options = self._options
         translations = create_translations(
             self._schema.methods, datacenter=options.datacenter, access=options.access, node_name=options.node_name
@@ -472,16 +430,9 @@ class Server:
         handlers = self.context.uncertified_endpoints
         return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers})
 
-    def _on_applied(self) -> None:
-        self._lock_delays.update()
-        self._announce_cluster_id()
-        self._features.notice_changes()
-        previous, self._restriction = self._restriction, self.context.find_restriction()
-        if self._restriction not in (None, previous):
+    def _apply_restriction(self) -> None:
+        if self._gate.end_refused_calls(self._rpc):
             self._grpc.shut_down()
-            self._rpc.disconnect_waiting(self._gate.is_cluster_id)
-        for callback in self.context.on_applied:
-            callback()
 
     # --- Start and stop ---
 
@@ -491,10 +442,9 @@ class Server:
         await self._features.load_used()
         await self._listener.start(self._options.bind_address, self._options.port)
         self.raft_node.addresses.update_from_gossip(self._gossip.members())
-        self.raft_node.start()
+        self._group.start()
         self._tasks.spawn(keep_running(self._repeat_bootstrap))
         self._tasks.spawn(keep_running(self._quorum.run))
-        self._tasks.spawn(keep_running(self.duties.reap_tombstones))
         self._tasks.spawn(keep_running(self._features.run))
         self._tasks.spawn(keep_running(self._catch_up.run))
         self._tasks.spawn(keep_running(self._stalls.run))
@@ -620,41 +570,6 @@ class Server:
         for protection in self.context.protections:
             protection.check_snapshot(token)
 
-    async def _execute_remote_request(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a request that arrived at the server port."""
-        self._metrics.rpc_request.inc()
-        try:
-            if self._port_limits.is_enabled:
-                await self._port_limits.admit(method, is_leader=self.replica.is_leader)
-            if method.servers_only and not self._is_called_by_server():
-                await self._refuse_if_forwarded(method)
-            watched = await self.dispatcher.call_watched(method, request)
-            if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
-                backlog.set_shared(watched.reply, watched.shared)
-            return watched.reply
-        except DiscoveryError:
-            self._metrics.rpc_request_error.inc()
-            raise
-
-    async def _refuse_if_forwarded(self, method: Method[Any, Any]) -> None:
-        """Refuse a method for servers that the leader executes. It would take a forwarding server for the caller."""
-        await self._features.load_method(method)
-        endpoint = self.dispatcher.endpoints.get(method)
-        if endpoint is not None and not endpoint.any_server:
-            refuse_caller(method)
-
-    async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
-        """Execute the requests of a batch, and return the reply or the exception of each."""
-        if not is_key_batch(method, requests) or {each.datacenter for each in requests} != {self._options.datacenter}:
-            calls = [self._execute_remote_request(method, each) for each in requests]
-            return list(await asyncio.gather(*calls, return_exceptions=True))
-        refusals = await self._port_limits.admit_many(method, len(requests), is_leader=self.replica.is_leader)
-        outcomes = await self.direct_keys.execute_batch(method, requests, refusals)
-        errors = [each for each in outcomes if isinstance(each, Exception) and not isinstance(each, SendAlone)]
-        self._metrics.rpc_request.inc_many(1.0, len(requests))
-        self._metrics.rpc_request_error.inc_many(1.0, len(errors))
-        return outcomes
-
     async def _admit_subscription(self) -> None:
         """Count a subscription as one read. Raises `RequestLimitExceeded`."""
         self._metrics.rpc_request.inc()
@@ -714,10 +629,9 @@ class Server:
     async def _handle_bootstrap_proposal(self, request: BootstrapRequest) -> BootstrapReply:
         return self._bootstrap.handle_request(request)
 
-    def _no_leader_reason(self) -> str:
-        replica = self.replica
-        if own_failure := replica.apply_failure or replica.space.describe() or self._stalls.reason:
-            return own_failure
-        if replica.configuration.servers:
+    def _explain_no_leader(self) -> str:
+        if self._stalls.reason:
+            return self._stalls.reason
+        if self.replica.configuration.servers:
             return self._quorum.reason
         return self._bootstrap.waiting_for or "this server is not in a cluster yet; check retry_join and bootstrap_expect"

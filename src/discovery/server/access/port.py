@@ -17,6 +17,7 @@ from discovery.model.errors import NoLeader
 from discovery.tasks import client_address
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types
+from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls_handshake import HandshakeRefused
 
 PENDING_ID: Final = "pending"
@@ -47,6 +48,7 @@ class PortGate:
         self._get_restriction = get_restriction
         self._get_cluster_id = get_cluster_id
         self._log = RateLimitedLog(log)
+        self._enforced: Restriction | None = None
 
     def is_cluster_id(self, presented: str) -> bool:
         if presented in ("", PENDING_ID):
@@ -63,6 +65,16 @@ class PortGate:
             raise NoLeader("the caller does not know the cluster id yet")
         self._log.warning("refusing call without the cluster id", client=client_address.get(), method=name, reason=rule.reason)
         raise PermissionDenied(f"Permission denied: {rule.reason}")
+
+    def end_refused_calls(self, rpc: RpcServer) -> bool:
+        """Disconnect the waiting callers without the cluster id if there is a new rule, and return whether there is one.
+
+        Call it whenever the rule may have changed.
+        """
+        previous, self._enforced = self._enforced, self._get_restriction()
+        if is_new := self._enforced not in (None, previous):
+            rpc.disconnect_waiting(self.is_cluster_id)
+        return is_new
 
     def check_connection(self, type_byte: int) -> None:
         """Refuse a connection that has no place for the cluster id, unless the port is open. Raises `HandshakeRefused`."""

@@ -19,18 +19,13 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
 from discovery.server.access.call import OPEN
-from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
 from discovery.server.endpoints import events, kv
-from discovery.server.endpoints.direct_keys import ServerKeys
-from discovery.server.execution.blocking_queries import BlockingQueries
-from discovery.server.execution.dispatch import Dispatcher
-from discovery.server.execution.follower_reads import FollowerReads
-from discovery.server.execution.lock_delays import LockDelays
+from discovery.server.group import Group
 from discovery.server.leader.cluster_id import ClusterIdCreator
 from discovery.server.leader.duties import LeaderTasks
-from discovery.server.replication.raft_node import RaftNode, Storage
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.server.replication.raft_node import Storage
+from discovery.server.request_limits import PortLimits
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 
@@ -48,6 +43,7 @@ class Host(Protocol):
 
     settings: Settings
     dialer: Dialer
+    limits: PortLimits
     groups: GroupClient
     server_check: ServerCheck
     table: RangeTable
@@ -147,71 +143,44 @@ class RunningReplica:
         log: logging.Logger,
         failed: Callable[[BaseException], None],
     ) -> None:
-        settings, store, metrics, rng = host.settings, storage.store, Metrics(), random.Random()
+        settings, store, metrics = host.settings, storage.store, Metrics()
         self.meter = Meter(metrics)
         self._is_founder = own.id == row.founder
-        self.raft_node = RaftNode(
+        parts = self._parts = Group(
+            settings,
+            storage,
             server_id=raft_id(own.id),
             address=find_raft_address(own, host.servers),
-            datacenter=settings.datacenter,
             directory=directory,
-            options=settings.raft,
-            snapshot_policy=settings.snapshots,
-            space_reserve=settings.space_reserve,
-            storage=storage,
             dialer=host.dialer,
-            hello_timeout=settings.limits.rpc_handshake_timeout,
-            rng=rng,
+            create_identities=lambda _replica: host.identities,
+            is_called_by_server=host.is_called_by_server,
+            load_method=_load_nothing,
+            leader_link=_NoForwarding(),
+            forward_to_datacenter=_refuse_datacenter,
+            hold_time=0,
+            rng=random.Random(),
             metrics=metrics,
             log=log,
         )
-        replica = self._replica = self.raft_node.replica
+        self.raft_node, self.execute, self.execute_batch = parts.raft_node, parts.execute, parts.execute_batch
+        replica = self._replica = parts.replica
         self._duties = LeaderTasks(replica=replica, store=store, metrics=metrics, log=log)
-        guard = Guard(
-            host.identities,
-            store,
-            finish_entry=replica.finish_entry,
-            is_called_by_server=host.is_called_by_server,
-            requires_key_list=settings.access.requires_key_list,
-        )
-        used_guard, link, tasks = guard if settings.access.enabled else None, _NoForwarding(), BackgroundTasks()
-        blocking_queries = BlockingQueries(
-            store,
-            rng,
-            default_wait=settings.default_query_time,
-            max_wait=settings.max_query_time,
-            finish_entry=replica.finish_entry,
-        )
-        dispatcher = Dispatcher(
-            datacenter=settings.datacenter,
-            replica=replica,
-            store=store,
-            load_method=_load_nothing,
-            blocking_queries=blocking_queries,
-            leader_link=link,
-            follower_reads=FollowerReads(replica, link.call, tasks),
-            forward_to_datacenter=_refuse_datacenter,
-            hold_time=0,
-            no_leader_reason=lambda: replica.apply_failure or replica.space.describe(),
-            rng=rng,
-            metrics=metrics,
-            guard=used_guard,
-        )
         group = self.group = RangeGroup(
             replica=replica,
             store=store,
-            blocking_queries=blocking_queries,
-            dispatcher=dispatcher,
+            blocking_queries=parts.blocking_queries,
+            dispatcher=parts.dispatcher,
             identities=host.identities,
             access=settings.access,
             metrics=metrics,
             log=log,
-            tasks=tasks,
+            tasks=parts.tasks,
             add_leader_task=self._duties.add,
             range_id=row.id,
             replica_id=own.id,
             host=host,
-            lock_delays=LockDelays(replica, store),
+            lock_delays=parts.lock_delays,
         )
         kv.install(group, lambda command: group.prepare(command))
         events.install_changes(group)
@@ -219,20 +188,15 @@ class RunningReplica:
             if feature.key_reads:
                 import_module(f"{feature.package}.rpc").install_key_reads(group)
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
-        self.keys = ServerKeys(group, used_guard, link)
         self._duties.add(
             ClusterIdCreator(replica=replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=log).run
         )
-        replica.hooks.leadership_acquired = self._duties.start
-        replica.hooks.leadership_lost = self._duties.stop
-        replica.hooks.applied = self._on_applied
-        replica.hooks.failed = failed
+        parts.attach(group, self._duties, host.limits, failed)
 
     def start(self) -> None:
         replica = self._replica
         self.update()
-        self.raft_node.start()
-        self.group.tasks.spawn(keep_running(self._duties.reap_tombstones))
+        self._parts.start()
         if self._is_founder and replica.is_uninitialized:
             replica.bootstrap(Configuration((Server(replica.server_id, self.raft_node.addresses.find(replica.server_id)),)))
 
@@ -277,8 +241,3 @@ class RunningReplica:
                 while not is_ready():
                     await self._replica.wait_for_leadership_change(PROBE_WAIT_SECONDS)
         return is_ready()
-
-    def _on_applied(self) -> None:
-        self.group.lock_delays.update()
-        for callback in self.group.on_applied:
-            callback()

@@ -107,6 +107,7 @@ class ReplicaHost:
             is_server=lambda host: host in self._server_hosts,
             gate=PortGate(lambda: self.settings.restriction, lambda: self.settings.cluster_id, _log),
         )
+        self.limits = self._port.limits
 
     async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._link.call(method, request)
@@ -167,7 +168,7 @@ class ReplicaHost:
 
     def _reconfigure(self, settings: Settings) -> None:
         previous, self.settings = self.settings, settings
-        self._port.set_limits(settings.limits)
+        self._port.reconfigure(settings.limits)
         for each in self._replicas.values():
             each.update()
         if settings.certificates != previous.certificates:

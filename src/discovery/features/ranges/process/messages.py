@@ -2,14 +2,10 @@
 
 import msgspec
 
-from discovery.acl.settings import AccessOptions
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.identifiers import Address
-from discovery.model.sections import Limits
-from discovery.raft.options import Options as RaftOptions
 from discovery.server.access.port import Restriction
-from discovery.server.replication.disk_space import SpaceReserve
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.server.options import GroupOptions
 from discovery.telemetry.instruments import Window
 from discovery.transport.tls import TlsOptions
 
@@ -24,24 +20,16 @@ class Certificates(msgspec.Struct, frozen=True):
     trusted: str
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Settings(GroupOptions, frozen=True, kw_only=True, tag=True):
     """First message to a process. Times are seconds.
 
     Later ones change only `snapshots`, `limits`, `certificates`, `restriction` and `cluster_id`.
     """
 
-    datacenter: str
     bind_address: str
     """Source address of outgoing connections, or empty."""
     directory: str
-    raft: RaftOptions
-    snapshots: SnapshotPolicy
-    space_reserve: SpaceReserve
     hold_time: float
-    default_query_time: float
-    max_query_time: float
-    limits: Limits
-    access: AccessOptions
     certificates: Certificates
     key_readers: tuple[str, ...] = ()
     """Packages of the features that have `key_reads`."""

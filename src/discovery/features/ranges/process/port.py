@@ -1,6 +1,5 @@
 """The part of the server port that a range process serves: Raft and RPC for all its replicas, with the server's checks."""
 
-import asyncio
 import logging
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,14 +13,12 @@ from discovery.model.methods import Method
 from discovery.model.sections import Limits
 from discovery.server.access.guard import refuse_caller
 from discovery.server.access.port import PortGate
-from discovery.server.endpoints.direct_keys import is_key_batch
 from discovery.server.request_limits import PortLimits, RequestLimits
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types
 from discovery.transport.listener import Listener
 from discovery.transport.raft.peers import InboundConnection, RaftPeers
-from discovery.transport.rpc.backlog import caller_backlog
 from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
@@ -86,7 +83,7 @@ class Port:
         self._tls = tls
         self._is_server = is_server
         self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)
-        self._limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
+        self.limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
         bound, refusals = _BoundMethods(self._methods, (BATCH, *process_endpoints)), RateLimitedLog(_log)
         self._rpc = RpcServer(
             BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server, admit=self._admit
@@ -107,7 +104,9 @@ class Port:
     async def take_over(self, connection: socket.socket, _client_address: str) -> None:
         self._listener.take_over(connection)
 
-    def set_limits(self, limits: Limits) -> None:
+    def reconfigure(self, limits: Limits) -> None:
+        """Apply new limits, and the present rule of the gate."""
+        self._gate.end_refused_calls(self._rpc)
         self._listener.max_per_client = limits.rpc_max_conns_per_client
         self._request_limits.reconfigure(limits.request_limits)
 
@@ -127,16 +126,13 @@ class Port:
         nodes = (each.raft_node for each in self._replicas.values())
         return next((node.transport.peers for node in nodes if node.replica.server_id == receiver), None)
 
-    def _select(self, bound: Method[Any, Any], request: Any) -> tuple[RunningReplica, Method[Any, Any]]:
-        """Return the replica and the method of a call. Raises `NoLeader` and `PermissionDenied`."""
+    def _select(self, bound: Method[Any, Any], *, is_stale: bool) -> tuple[RunningReplica, Method[Any, Any]]:
+        """Return the replica and the method of a call. Raises `NoLeader`."""
         name, range_id = split_method(bound)
         method, replica = self._methods[name], self._replicas.get(range_id or 0)
-        # Also without access control lists, because these methods can make two groups serve the same keys.
-        if method.servers_only and not self.is_called_by_server():
-            refuse_caller(method)
         if replica is None:
             raise NoLeader("the replica does not run")
-        if method is not PROBE and getattr(request, "allow_stale", False) and not replica.is_voter:
+        if method is not PROBE and is_stale and not replica.is_voter:
             raise NoLeader("the replica is not a voter")
         if replica.group.is_recovering and method not in (PROBE, MOVE_STEP):
             raise NoLeader("its recovery waits for the other group of a move")
@@ -151,30 +147,25 @@ class Port:
                 if not self.is_called_by_server():
                     refuse_caller(bound)
                 return handler(request)
-            replica, method = self._select(bound, request)
-            replica.group.metrics.rpc_request.inc()
-            if self._limits.is_enabled and method is not PROBE:
-                await self._limits.admit(method, is_leader=replica.group.replica.is_leader)
-            watched = await replica.group.dispatcher.call_watched(method, request)
-            if replica.group.is_outdated and not method.write and method is not PROBE:
+            replica, method = self._select(bound, is_stale=getattr(request, "allow_stale", False))
+            if method is PROBE:
+                # It is exempt from the limits: a refusal would make the caller look for another leader.
+                replica.group.metrics.rpc_request.inc()
+                return await replica.group.dispatcher.call(method, request)
+            reply = await replica.execute(method, request)
+            if not method.write and replica.group.is_outdated:
                 # The read has waited, for a change or for its token.
                 raise NoLeader(_OUTDATED)
+            return reply
         except DiscoveryError as error:
             raise _encode_failure(error, replica) from None
-        if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
-            backlog.set_shared(watched.reply, watched.shared)
-        return watched.reply
 
     async def _execute_batch(self, bound: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
         try:
-            replica, method = self._select(bound, requests[0])
+            replica, method = self._select(bound, is_stale=not bound.write and any(each.allow_stale for each in requests))
         except DiscoveryError as error:
             return [RequestFailed(encode_error(error))] * len(requests)
-        if not is_key_batch(method, requests):
-            return await asyncio.gather(*(self._execute(bound, each) for each in requests), return_exceptions=True)
-        replica.group.metrics.rpc_request.inc_many(1.0, len(requests))
-        refusals = await self._limits.admit_many(method, len(requests), is_leader=replica.group.replica.is_leader)
-        outcomes = await replica.keys.execute_batch(method, requests, refusals)
+        outcomes = await replica.execute_batch(method, requests)
         if replica.group.is_outdated and not method.write:
             return [_encode_failure(NoLeader(_OUTDATED), replica)] * len(requests)
         return [

@@ -1,0 +1,196 @@
+"""One replica of a Raft group, and the execution of the requests that arrive for it at the server port.
+
+A server has the group of the cluster. A range process has one for each of its replicas.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar
+
+from discovery.acl.resolver import Identities
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import Address, ServerId
+from discovery.model.methods import Method, Reply, Request
+from discovery.tasks import BackgroundTasks, keep_running
+from discovery.telemetry import Metrics
+from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.backlog import caller_backlog
+from discovery.transport.rpc.batches import SendAlone
+
+from .access.guard import Guard, refuse_caller
+from .context import GroupContext
+from .endpoints.direct_keys import BatchLink, ServerKeys, is_key_batch
+from .execution.blocking_queries import BlockingQueries
+from .execution.datacenters import ForwardToDatacenter
+from .execution.dispatch import Dispatcher, LeaderLink
+from .execution.follower_reads import FollowerReads
+from .execution.lock_delays import LockDelays
+from .leader.duties import LeaderTasks
+from .options import GroupOptions
+from .replication.raft_node import RaftNode, Storage
+from .replication.replica import Replica
+from .request_limits import PortLimits
+
+IdentitiesT = TypeVar("IdentitiesT", bound=Identities)
+
+
+class _Link(LeaderLink, BatchLink, Protocol):
+    """Connection of a follower to its leader, for single requests and batches."""
+
+
+class Group(Generic[IdentitiesT]):
+    """Replica `server_id` at `address`, whose `storage` was opened in `directory`.
+
+    Create a `GroupContext` from its parts, add the endpoints, and call `attach` and `start`. The owner stops `raft_node`, `tasks`
+    and the leader's tasks, because their order depends on whether its port closes too.
+
+    `create_identities` returns the resolver of tokens. `is_called_by_server` tells whether the present request comes from a
+    server. `explain_no_leader` gives the reason if this replica has no failure of its own. `Dispatcher` describes the rest.
+    """
+
+    def __init__(
+        self,
+        options: GroupOptions,
+        storage: Storage,
+        *,
+        server_id: ServerId,
+        address: Address,
+        directory: Path,
+        dialer: Dialer,
+        create_identities: Callable[[Replica], IdentitiesT],
+        is_called_by_server: Callable[[], bool],
+        load_method: Callable[[str], Awaitable[None]],
+        leader_link: _Link,
+        forward_to_datacenter: ForwardToDatacenter,
+        hold_time: float,
+        explain_no_leader: Callable[[], str] = str,
+        rng: random.Random,
+        metrics: Metrics,
+        log: logging.Logger,
+    ) -> None:
+        self._local_datacenters = frozenset(("", options.datacenter))
+        self._is_called_by_server = is_called_by_server
+        self._load_method = load_method
+        self._leader_link = leader_link
+        self._explain_no_leader = explain_no_leader
+        self._metrics = metrics
+        self.tasks = BackgroundTasks()
+        self.raft_node = RaftNode(
+            server_id=server_id,
+            address=address,
+            datacenter=options.datacenter,
+            directory=directory,
+            options=options.raft,
+            snapshot_policy=options.snapshots,
+            space_reserve=options.space_reserve,
+            storage=storage,
+            dialer=dialer,
+            hello_timeout=options.limits.rpc_handshake_timeout,
+            rng=rng,
+            metrics=metrics,
+            log=log,
+        )
+        self.replica = replica = self.raft_node.replica
+        store = storage.store
+        self.identities = create_identities(replica)
+        guard = Guard(
+            self.identities,
+            store,
+            finish_entry=replica.finish_entry,
+            is_called_by_server=is_called_by_server,
+            requires_key_list=options.access.requires_key_list,
+        )
+        self.guard = guard if options.access.enabled else None
+        self.blocking_queries = BlockingQueries(
+            store,
+            rng,
+            default_wait=options.default_query_time,
+            max_wait=options.max_query_time,
+            finish_entry=replica.finish_entry,
+        )
+        self.lock_delays = LockDelays(replica, store)
+        self.dispatcher = Dispatcher(
+            datacenter=options.datacenter,
+            replica=replica,
+            store=store,
+            load_method=load_method,
+            blocking_queries=self.blocking_queries,
+            leader_link=leader_link,
+            follower_reads=FollowerReads(
+                replica, lambda leader, request: leader_link.call(leader, methods.STATUS_READ_INDEX, request), self.tasks
+            ),
+            forward_to_datacenter=forward_to_datacenter,
+            hold_time=hold_time,
+            no_leader_reason=self.find_no_leader_reason,
+            rng=rng,
+            metrics=metrics,
+            guard=self.guard,
+        )
+
+    def attach(
+        self, context: GroupContext, duties: LeaderTasks, limits: PortLimits, failed: Callable[[BaseException], None]
+    ) -> None:
+        """Add the parts that need the replica or the endpoints for keys. `failed` is called if the replica cannot continue."""
+        self._context, self._duties, self._limits = context, duties, limits
+        self.keys = ServerKeys(context, self.guard, self._leader_link)
+        hooks = self.replica.hooks
+        hooks.leadership_acquired = duties.start
+        hooks.leadership_lost = duties.stop
+        hooks.applied = self._on_applied
+        hooks.failed = failed
+
+    def start(self) -> None:
+        self.raft_node.start()
+        self.tasks.spawn(keep_running(self._duties.reap_tombstones))
+
+    def find_no_leader_reason(self) -> str:
+        """Return why this replica has no leader, or an empty text."""
+        return self.replica.apply_failure or self.replica.space.describe() or self._explain_no_leader()
+
+    def _on_applied(self) -> None:
+        self.lock_delays.update()
+        for callback in self._context.on_applied:
+            callback()
+
+    # --- Requests at the server port, which have passed `PortGate` ---
+
+    async def execute(self, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a request within the limits. Raises `DiscoveryError`."""
+        self._metrics.rpc_request.inc()
+        try:
+            if self._limits.is_enabled:
+                await self._limits.admit(method, is_leader=self.replica.is_leader)
+            if method.servers_only and not self._is_called_by_server():
+                await self._refuse_unless_local(method)
+            watched = await self.dispatcher.call_watched(method, request)
+            if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
+                backlog.set_shared(watched.reply, watched.shared)
+            return watched.reply
+        except DiscoveryError:
+            self._metrics.rpc_request_error.inc()
+            raise
+
+    async def _refuse_unless_local(self, method: Method[Any, Any]) -> None:
+        """Refuse a method for servers, also without ACLs, unless each server executes it itself and applies its rule.
+
+        The leader would take a forwarding server for the caller. In a range, such methods can make two groups serve a key.
+        """
+        await self._load_method(method)
+        endpoint = self.dispatcher.endpoints.get(method)
+        if endpoint is None or not endpoint.any_server:
+            refuse_caller(method)
+
+    async def execute_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
+        """Execute the requests of a batch, and return the reply or the exception of each."""
+        if not is_key_batch(method, requests) or not {each.datacenter for each in requests} <= self._local_datacenters:
+            return list(await asyncio.gather(*(self.execute(method, each) for each in requests), return_exceptions=True))
+        self._metrics.rpc_request.inc_many(1.0, len(requests))
+        refusals = await self._limits.admit_many(method, len(requests), is_leader=self.replica.is_leader)
+        outcomes = await self.keys.execute_batch(method, requests, refusals)
+        errors = [each for each in outcomes if isinstance(each, Exception) and not isinstance(each, SendAlone)]
+        self._metrics.rpc_request_error.inc_many(1.0, len(errors))
+        return outcomes
