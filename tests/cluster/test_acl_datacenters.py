@@ -54,8 +54,8 @@ def datacenters(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> 
         ]
         for agent in servers:
             stack.callback(agent.kill)
-            # One after the other: dc3 would remember for `acl.token_ttl` that the primary datacenter did not know the token yet.
             agent.start()
+        for agent in servers:
             until(
                 partial(succeeds, agent, "GET", "acl/policy/name/global-management", MANAGEMENT), f"{agent.name} to have policies"
             )
@@ -81,6 +81,15 @@ def test_other_datacenter_follows_the_primary_one(datacenters: list[Agent], numb
 
     call(primary, "PUT", f"acl/policy/{policy['ID']}", {"Name": rules["Name"]})
     until(lambda: not succeeds(secondary, "PUT", "kv/a", secret), "the changed policy to take effect in the other datacenter")
+
+
+def test_secret_works_in_other_datacenter_as_soon_as_its_token_exists(datacenters: list[Agent]) -> None:
+    """The same happens to the management token if a secondary datacenter asks before the primary one has created it."""
+    primary, _, secondary = datacenters
+    secret = "0b6c1f52-3d7e-4a90-8c15-6e2f9a4d7b38"
+    assert call(secondary, "GET", "catalog/nodes", token=secret) == (403, "ACL not found")
+    assert call(primary, "PUT", "acl/token", {"SecretID": secret})[0] == 200
+    assert call(secondary, "GET", "catalog/nodes", token=secret) == (200, [])
 
 
 @pytest.mark.parametrize("path", ["health/service/web?dc=dc2&", "catalog/service/web?dc=dc2&", "query/far/execute?"])

@@ -31,7 +31,7 @@ class CallDatacenter(Protocol):
 
 
 class _Known(msgspec.Struct, frozen=True, gc=False):
-    """Token, or None if the secret is unknown. `fetched` is seconds since 1970."""
+    """Token, or None if the secret was unknown, which counts only in an outage. `fetched` is seconds since 1970."""
 
     token: TokenRow | None
     fetched: float
@@ -54,7 +54,8 @@ class RemoteTokens:
     async def find(self, secret: str) -> TokenRow | None:
         """Return the global token of a secret, or None if there is none. It may have expired. Raises `DiscoveryError`."""
         known = self._known.get(secret)
-        if known is None or not self._is_fresh(known):
+        # A secret may become valid at any moment: the primary datacenter may not have created its first tokens yet.
+        if known is None or known.token is None or not self._is_fresh(known):
             known = await self._fetch(secret)
         return known.token
 
