@@ -92,6 +92,34 @@ def test_secret_works_in_other_datacenter_as_soon_as_its_token_exists(datacenter
     assert call(secondary, "GET", "catalog/nodes", token=secret) == (200, [])
 
 
+def test_prepared_query_reports_instances_that_any_datacenter_hides(datacenters: list[Agent]) -> None:
+    primary, _, secondary = datacenters
+    for agent, service in ((primary, "here"), (secondary, "there"), (primary, "both"), (secondary, "both")):
+        node = {"Node": f"{service}-{agent.name}", "Address": "192.0.2.1", "Service": {"Service": service}}
+        assert call(agent, "PUT", "catalog/register", node)[0] == 200
+    template = {"Service": "${name.suffix}", "Failover": {"Datacenters": ["dc3"]}}
+    assert (
+        call(primary, "POST", "query", {"Name": "q-", "Template": {"Type": "name_prefix_match"}, "Service": template})[0] == 200
+    )
+    rules = 'service_prefix "" { policy = "read" } node "both-s3" { policy = "read" }'
+    assert call(primary, "PUT", "acl/policy", {"Name": "one-node", "Rules": rules})[0] == 200
+    reader = call(primary, "PUT", "acl/token", {"Policies": [{"Name": "one-node"}]})[1]["SecretID"]
+    no_rules = call(primary, "PUT", "acl/token", {})[1]["SecretID"]
+    until(lambda: call(secondary, "GET", "catalog/service/both", token=reader)[1], "dc3 to have the policy")
+
+    def list_reported(token: str) -> list[str]:
+        names = ("here", "there", "both", "nowhere")
+        headers = (primary.status_of("GET", f"/v1/query/q-{name}/execute?token={token}")[1] for name in names)
+        return [
+            name for name, each in zip(names, headers, strict=True) if "x-consul-results-filtered-by-acls" in map(str.lower, each)
+        ]
+
+    assert list_reported(reader) == ["here", "there", "both"]
+    # The header must not confirm a guessed name.
+    assert list_reported(no_rules) == ["here", "there", "both", "nowhere"]
+    assert list_reported(MANAGEMENT) == list_reported("") == []
+
+
 @pytest.mark.parametrize("path", ["health/service/web?dc=dc2&", "catalog/service/web?dc=dc2&", "query/far/execute?"])
 def test_cached_reply_of_another_datacenter_stays_with_its_token(datacenters: list[Agent], path: str) -> None:
     primary, secondary = datacenters[:2]

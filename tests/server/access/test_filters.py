@@ -100,12 +100,11 @@ FILTERS: Final = (
         methods.PREPARED_QUERY_GET, r.PreparedQuerySpecificRequest(query_id="{query-b for service-b}"), ("query",), ("service",)
     ),
     Filter(methods.PREPARED_QUERY_EXPLAIN, ONE_QUERY, ("query",), ("service",)),
-    Filter(methods.PREPARED_QUERY_EXECUTE, ONE_QUERY, CATALOG, is_reported=False),
+    Filter(methods.PREPARED_QUERY_EXECUTE, ONE_QUERY, CATALOG),
     Filter(
         methods.PREPARED_QUERY_EXECUTE_REMOTE,
         r.PreparedQueryExecuteRemoteRequest(query=PreparedQuery(service=QueryService(service="service-b"))),
         CATALOG,
-        is_reported=False,
     ),
     Filter(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="service-b"), ("service",)),
     Filter(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service",)),

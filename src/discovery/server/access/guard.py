@@ -14,11 +14,12 @@ from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
+from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, release_in_steps
 
 from .call import Call, Rule, identify_query, select
-from .catalog_reads import sees_instance
+from .catalog_reads import may_hide_instances, sees_instance
 from .keys import sees_key
 
 
@@ -137,9 +138,14 @@ class Guard:
         """Check a request that is not an RPC method. Raises `TokenUnknown` and `PermissionDenied`."""
         (await self._identify(token)).require(resource, access)
 
-    async def filter_instances(self, instances: list[CheckServiceNode], token: str) -> list[CheckServiceNode]:
-        """Return the instances that a token may see, for prepared queries."""
-        return await select(await self._identify(token), instances, sees_instance)
+    async def filter_instances(
+        self, instances: list[CheckServiceNode], request: ServiceSpecificRequest
+    ) -> IndexedCheckServiceNodes:
+        """Return the instances of a prepared query that the token may see. `request` states how they were selected."""
+        call = await self._identify(request.token, request)
+        visible, may_hide = await select(call, instances, sees_instance), may_hide_instances(call)
+        is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
+        return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)
 
 
 async def _filter_once(

@@ -66,49 +66,63 @@ class PreparedQueryExecutor:
         self._guard = guard
 
     async def execute(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
-        """Return the healthy instances here or in a failover datacenter. The metadata of the response is not set."""
-        matching = await self._find_instances(query, request)
+        """Return the healthy instances here or in a failover datacenter. Index and leader of the response are not set."""
+        matching, is_filtered = await self._find_instances(query, request)
         healthy = _filter_healthy(matching, query.service)
         nodes, is_panic = apply_panic_threshold(matching, healthy)
-        local = self._response(query, Selection(self._sort(nodes, query.service.near, request), is_panic), request.limit)
+        selection = Selection(self._sort(nodes, query.service.near, request), is_panic)
+        local = self._response(query, selection, request.limit, is_filtered=is_filtered)
         return local if healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
         """Execute a query of another datacenter, in random order and without failover."""
         query = request.query
-        matching = await self._find_instances(query, request)
-        return self._response(query, apply_panic_threshold(matching, _filter_healthy(matching, query.service)), request.limit)
+        matching, is_filtered = await self._find_instances(query, request)
+        selection = apply_panic_threshold(matching, _filter_healthy(matching, query.service))
+        return self._response(query, selection, request.limit, is_filtered=is_filtered)
 
-    def _response(self, query: PreparedQuery, selection: Selection, limit: int) -> r.PreparedQueryExecuteResponse:
+    def _response(
+        self, query: PreparedQuery, selection: Selection, limit: int, *, is_filtered: bool
+    ) -> r.PreparedQueryExecuteResponse:
         return r.PreparedQueryExecuteResponse(
             service=query.service.service,
             nodes=selection.instances[:limit] if limit > 0 else selection.instances,
             dns=query.dns,
             datacenter=self._datacenter,
             is_panic=selection.is_panic,
+            results_filtered_by_acls=is_filtered,
         )
 
     # --- Local instances ---
 
     async def _find_instances(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest | r.PreparedQueryExecuteRemoteRequest
-    ) -> list[CheckServiceNode]:
-        """Return the instances with the right tags and metadata, in random order.
+    ) -> tuple[list[CheckServiceNode], bool]:
+        """Return the instances with the right tags and metadata in random order, and `results_filtered_by_acls`.
 
         The token of the query decides which are visible. If it has none, that of the request does.
         """
         wanted = query.service
         if not wanted.service:
             # The template of the query has produced an empty name.
-            return []
+            return [], False
+        connect = wanted.connect or request.connect
         nodes = self._store.catalog_reads.check_service_nodes(
-            wanted.service, tags=[], connect=wanted.connect or request.connect, ingress=False, meta=wanted.node_meta
+            wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta
         ).value
-        matching = [node for node in nodes if _matches(node, wanted)]
+        matching, is_filtered = [node for node in nodes if _matches(node, wanted)], False
         if self._guard is not None:
-            matching = await self._guard.filter_instances(matching, query.token or request.token)
+            # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
+            selector = r.ServiceSpecificRequest(
+                token=query.token or request.token,
+                service_name=wanted.service,
+                connect=connect,
+                tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
+            )
+            visible = await self._guard.filter_instances(matching, selector)
+            matching, is_filtered = visible.nodes, visible.results_filtered_by_acls
         self._rng.shuffle(matching)
-        return matching
+        return matching, is_filtered
 
     def _sort(self, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest) -> list[CheckServiceNode]:
         """Sort by distance from the origin that the request or else the query names. The origin itself comes first."""
@@ -144,7 +158,7 @@ class PreparedQueryExecutor:
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest, local: r.PreparedQueryExecuteResponse
     ) -> r.PreparedQueryExecuteResponse:
         """Return the first response with a healthy instance, or else the first with instances of a service in panic."""
-        fallback = local
+        fallback, is_filtered = local, local.results_filtered_by_acls
         tried = 0
         for datacenter in self._failover_datacenters(query.service):
             tried += 1
@@ -158,11 +172,12 @@ class PreparedQueryExecutor:
                     extra=fields(service=query.service.service, datacenter=datacenter, error=error),
                 )
                 continue
+            is_filtered |= response.results_filtered_by_acls
             if response.nodes and (not response.is_panic or _filter_healthy(response.nodes, query.service)):
-                return replace(response, failovers=tried)
+                return replace(response, failovers=tried, results_filtered_by_acls=is_filtered)
             if not fallback.nodes:
                 fallback = response
-        return replace(fallback, failovers=tried)
+        return replace(fallback, failovers=tried, results_filtered_by_acls=is_filtered)
 
     def _failover_datacenters(self, wanted: QueryService) -> list[str]:
         failover = wanted.failover
