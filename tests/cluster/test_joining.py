@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from .agents import SERVER_PORT, Agent, fresh_address, until
-from .virtual_agents import only_processes
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
@@ -79,9 +78,7 @@ def test_agents_join_until_they_have_a_server_and_again_without_one(start: Start
     wait_for_cluster(start("new", expect=1, address=second), client)
 
 
-@only_processes
 def test_clusters_stay_apart(start: Start) -> None:
-    """A virtual agent restarts so fast that it misses no probe of its former cluster, which then still lists it as alive."""
     a, b = start("a", expect=1), start("b", expect=1)
     wait_for_cluster(a)
     wait_for_cluster(b)

@@ -1,6 +1,7 @@
 """Separation of clusters, and members that change their address, in simulated pools."""
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.gossip.events import MemberMoved, MemberStatus, NameConflict
 from discovery.gossip.members import Address
@@ -45,16 +46,25 @@ def test_join_between_clusters_changes_neither(joiner: int, target: int) -> None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("name", ["a2", "other"])
-def test_reused_address_does_not_connect_clusters(seed: int, name: str) -> None:
+@pytest.mark.parametrize(("name", "incarnation"), [("a2", 1), ("a2", 100), ("other", 100)])
+def test_reused_address_does_not_connect_clusters(seed: int, name: str, incarnation: int) -> None:
     pool = SimulatedPool(seed)
     a, b = start_cluster(pool, "a"), start_cluster(pool, "b")
     pool.crash(a[2])
-    successor = add(pool, name, address=a[2].address, incarnation=100)
+    successor = add(pool, name, address=a[2].address, incarnation=incarnation)
     pool.join(successor, b[0])
     pool.run(200)
     assert are_together(*a[:2])
     assert are_together(*b, successor)
+
+
+def test_old_message_from_former_cluster_does_not_fail_a_member() -> None:
+    pool = SimulatedPool(1)
+    a = start_cluster(pool, "a")
+    old = replace(a[2].core.swim.local_node.to_alive_message(), meta=start_cluster(pool, "b")[2].core.swim.local_node.meta)
+    a[0].core.swim._handle_alive(old, pool.now)
+    pool.process_output(a[0])
+    assert not pool.run_until(lambda: not are_together(*a), 100)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -735,6 +735,9 @@ class Swim:
         if node is not None:
             decision = evaluate_alive(node, alive, is_local=is_local, can_reclaim_name=self._can_reclaim_name(node, alive, now))
         if decision is Decision.IGNORE and (node is None or node.address == address):
+            if node is not None and not is_local and alive.meta != node.meta and self._delegate.is_foreign(alive.meta):
+                # The message is old, or the node has restarted with a low incarnation. Its refutation shows which.
+                self._handle_suspect(Suspect(node.incarnation, node.name, self.local_node.name), now)
             return
         if decision is Decision.REFUTE:
             self._delegate.on_claim_refuted(now, outdated=self._refute(alive.incarnation, now))
