@@ -1,4 +1,4 @@
-"""Rules of docs/architecture.md: the direction of imports, pure packages, and a core that does not know its features."""
+"""Rules of docs/architecture.md: the direction of imports, pure packages, and a core that imports no feature."""
 
 import ast
 import io
@@ -134,6 +134,12 @@ def test_only_comments_of_the_lower_layers_mention_etcd(package: str) -> None:
         for token in tokenize.generate_tokens(io.StringIO(MODULES[module].read_text()).readline)
         if "etcd" in token.string.lower() and not token.string.startswith(("#", '"""'))
     ] == []
+
+
+def test_core_reads_no_option_of_etcd() -> None:
+    """The feature passes on what the core needs in `Options.derived`."""
+    nodes = ((module, node) for module in CORE for node in ast.walk(parse(module)))
+    assert [f"{module}:{node.lineno}" for module, node in nodes if isinstance(node, ast.Attribute) and node.attr == "etcd"] == []
 
 
 def test_every_folder_of_features_is_declared() -> None:

@@ -31,9 +31,9 @@ def read_sources(*patterns: str) -> str:
 def test_every_option_has_a_key_with_its_type() -> None:
     keys = schema.known_keys()
     options = by_key(Options())
-    assert options.keys() - {"dev_mode"} <= keys.keys()
+    assert options.keys() - {"dev_mode", "derived"} <= keys.keys()
     for path, default in options.items():
-        if path != "dev_mode":
+        if path not in ("dev_mode", "derived"):
             assert keys[path].default == default
     assert keys["ports.http"].value_type is ValueType.INT
     assert keys["dns_config.max_stale"].value_type is ValueType.DURATION

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
+from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import EnabledFeatures
@@ -86,6 +87,23 @@ def test_key_that_turns_a_missing_feature_off_causes_no_warning() -> None:
 def test_protection_of_a_missing_feature_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match='''can't be granted: this program was built without the feature "mesh"'''):
         load_without("mesh", text)
+
+
+@pytest.mark.parametrize("key", ["exchange_gossip_keys", "require_member_add", "verify_peer_address"])
+def test_protection_of_etcd_is_refused_without_the_feature(key: str) -> None:
+    with pytest.raises(ConfigError, match=f'''{key} can't be granted: this program was built without the feature "etcd"'''):
+        load_without("etcd", f"server = true etcd {{ enabled = true {key} = true }}")
+
+
+def test_file_of_etcd_is_refused_without_the_feature() -> None:
+    with pytest.raises(ConfigError, match='''yml can't be read: this program was built without the feature "etcd"'''):
+        load([], Sources(etcd_file="etcd.yml"))
+
+
+def test_keys_and_features_name_each_other_correctly() -> None:
+    assert {key.needs.feature for key in known_keys().values() if key.needs} <= {feature.name for feature in FEATURES}
+    prefixes = [prefix for feature in FEATURES for prefix in feature.keys]
+    assert [prefix for prefix in prefixes if not any(key.startswith(prefix) for key in known_keys())] == []
 
 
 async def test_missing_library_is_named_with_its_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,19 +5,21 @@ Source: Consul documentation (agent configuration: defaults of each key).
 
 import ipaddress
 import socket
+from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.model.feature import Feature
 from discovery.model.limits import MAX_PORT
 from discovery.model.sections import Section
 
 from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, strip_brackets
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .etcd import complete_etcd
+from .features import find_functions
 from .interfaces import InterfaceAddress
-from .options import Etcd, ListenAddresses, Options, Ports
+from .options import ListenAddresses, Options, Ports
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
 
@@ -51,7 +53,9 @@ _FAMILIES: Final = (("ipv4", _IPV4), ("ipv6", _IPV6))
 _HOST_KEYS: Final = ("retry_join", "retry_join_wan", "start_join", "start_join_wan")
 
 
-def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: AddressResolver, *, dev: bool) -> Options:
+def apply_defaults(
+    features: Sequence[Feature], settings: Settings, errors: ErrorCollector, resolver: AddressResolver, *, dev: bool
+) -> Options:
     """Build the options. If this adds anything to `errors`, the result must not be used."""
     raw = _apply_settings(Options(), settings, "")
     server = raw.server
@@ -75,15 +79,9 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
     options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
-    options = _complete_etcd(options, errors)
+    for complete in find_functions(features, settings, "complete"):
+        options = complete(options, errors)
     return _resolve_hosts(protect_grpc_port(options, settings), resolver)
-
-
-def _complete_etcd(options: Options, errors: ErrorCollector) -> Options:
-    """Complete and validate the `etcd` block. A disabled one is replaced by the defaults, so that none of its keys applies."""
-    if not options.etcd.enabled:
-        return msgspec.structs.replace(options, etcd=Etcd())
-    return complete_etcd(options, errors)
 
 
 def _is_connect_enabled(raw: Options, settings: Settings) -> bool:

@@ -1,52 +1,52 @@
-"""The keys of optional features. All are declared in this package, so that a program without a feature still reads them."""
+"""The part of optional features in the configuration.
 
-from collections.abc import Iterable, Iterator, Sequence
+A feature names its keys in `Feature.keys`. If one of them is set, its module `validation.py` is imported, and these functions
+of it are called in this order. All are optional.
+
+| function                           | task                                                                                   |
+|------------------------------------|----------------------------------------------------------------------------------------|
+| `adjust(settings)`                 | returns settings from its own files, which replace the configured ones                 |
+| `complete(options, errors)`        | returns the options with its computed defaults, and with what it adds to `derived`     |
+| `validate(options, errors)`        | adds the errors in its keys                                                            |
+| `find_warnings(options, settings)` | yields the warnings about a valid configuration                                        |
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import import_module
-from typing import Final
+from typing import Any, Literal
 
 import msgspec
 
 from discovery.model.feature import Feature
 
 from .cloud_join import JOIN_KEYS, is_cloud_join
-from .decode import Settings
+from .decode import Decoded, Settings
 from .error_collector import ErrorCollector
-from .options import Options
+from .options import Needs, Options
 from .schema import Effect, known_keys
-
-_FEATURE_BY_KEY: Final = {
-    "auto_encrypt.allow_tls": "mesh",
-    "auto_encrypt.tls": "mesh",
-    "backup.directory": "backups",
-    "config_entries.bootstrap": "mesh",
-    "connect.enabled": "mesh",
-    "default_intention_policy": "mesh",
-    "enable_debug": "diagnostics",
-    "enable_external_checks": "external_checks",
-    "etcd.enabled": "etcd",
-    "ports.sql": "sql",
-    "history.retention": "history",
-    "ui": "ui",
-    "ui_dir": "ui",
-    "watches": "watches",
-}
-"""Keys that turn on a part of a feature."""
-_PROTECTIONS: Final = ("auto_encrypt.allow_tls", "auto_encrypt.tls", "default_intention_policy")
+from .tree import ConfigError
 
 
-def adjust_settings(features: Iterable[Feature], settings: Settings) -> Settings:
-    """Return the settings with those that features derive from their own files."""
+def find_functions(
+    features: Iterable[Feature], settings: Settings, name: Literal["adjust", "complete", "validate", "find_warnings"]
+) -> list[Callable[..., Any]]:
+    """Return the function `name` of each feature that has one, and of which a key is set."""
+    configured = (feature for feature in features if any(key.startswith(feature.keys) for key in settings))
+    modules = (import_module(f"{feature.package}.validation") for feature in configured)
+    return [getattr(module, name) for module in modules if hasattr(module, name)]
+
+
+def translate_etcd_settings(features: Iterable[Feature], file: str, flags: Sequence[object], *, dev: bool) -> Decoded:
+    """Return our settings for etcd's file or flags, as `Sources` has them. Raises `ConfigError`."""
     for feature in features:
-        if feature.adjusting_key in settings:
-            settings = settings | import_module(f"{feature.package}.settings").adjust(settings)
-    return settings
+        if feature.name == "etcd":
+            decoded: Decoded = import_module(f"{feature.package}.settings.translation").translate(file, flags, dev=dev)
+            return decoded
+    raise ConfigError(f"{file} can't be read: {_describe_missing('etcd')}. Install the complete program")
 
 
-def validate_features(features: Iterable[Feature], options: Options, settings: Settings, errors: ErrorCollector) -> None:
-    """Add the errors that the features find in their keys. A feature is imported only if one of those is set."""
-    for feature in features:
-        if any(key.startswith(feature.validated_keys) for key in settings):
-            import_module(f"{feature.package}.validation").validate(options, errors)
+def _describe_missing(name: str) -> str:
+    return f'this program was built without the feature "{name}"'
 
 
 def check_missing_features(
@@ -54,15 +54,15 @@ def check_missing_features(
 ) -> Iterator[str]:
     """Yield a warning for each key that needs a feature which is not among `features`. For a protection, add an error."""
     needs = {
-        key: name
-        for key, name in _FEATURE_BY_KEY.items()
-        if key in settings and settings[key].value and settings[key].value != known_keys()[key].default
+        key: known.needs
+        for key, setting in sorted(settings.items())
+        if (known := known_keys()[key]).needs and setting.value and setting.value != known.default
     }
-    needs |= {key: "cloud_join" for key in JOIN_KEYS if any(map(is_cloud_join, getattr(options, key)))}
-    for key, name in needs.items():
+    needs |= {key: Needs("cloud_join") for key in JOIN_KEYS if any(map(is_cloud_join, getattr(options, key)))}
+    for key, (name, is_protection) in needs.items():
         if all(feature.name != name for feature in features):
-            reason = f'this program was built without the feature "{name}"'
-            if key in _PROTECTIONS:
+            reason = _describe_missing(name)
+            if is_protection:
                 errors.add(f"{key} can't be granted: {reason}. Remove the key, or install the complete program", key)
             else:
                 subject = f"a search at a cloud provider in {key}" if key in JOIN_KEYS else key

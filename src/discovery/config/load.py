@@ -5,7 +5,6 @@ Source: Consul documentation (agent configuration: sources and their order).
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +18,7 @@ from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, Settings, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
-from .etcd_settings.values import EtcdValue
-from .features import adjust_settings, check_missing_features, refuse_missing_protection, validate_features
+from .features import check_missing_features, find_functions, refuse_missing_protection, translate_etcd_settings
 from .interfaces import InterfaceAddress, list_interfaces
 from .log_subsystems import check_log_subsystems
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
@@ -51,8 +49,8 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     """Values of `-config-file` and `-config-dir`, in their order."""
     etcd_file: str = ""
     """Value of `-etcd-config`. All other files and flags override it."""
-    etcd_flags: tuple[EtcdValue, ...] | None = None
-    """Flags and variables of the command `etcd`. They have no effect if there is an `etcd_file`."""
+    etcd_flags: tuple[tuple[str, str, str], ...] | None = None
+    """Name, value and location of each flag and variable of the command `etcd`. They have no effect with an `etcd_file`."""
     format: str = ""
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
@@ -97,23 +95,24 @@ def load(
     versions = read_config_versions(sources.paths, sources.format)
     files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
     if sources.replaces_etcd:
-        # The module needs the library yaml.
-        translation = import_module(".etcd_settings.translation", __package__)
-        files.insert(0, translation.translate(sources.etcd_file, sources.etcd_flags or (), dev=sources.dev))
+        files.insert(0, translate_etcd_settings(features, sources.etcd_file, sources.etcd_flags or (), dev=sources.dev))
     fragments = _decode_all([*read_fragments(sources.fragments)])
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):
         warnings += decoded.warnings
     layers = [lists, *(decoded.settings for decoded in files), others, *(decoded.settings for decoded in fragments)]
     merged = merge([create_dev_settings() if sources.dev else _read_inherited_defaults(merge(layers), warnings), *layers])
-    settings = adjust_settings(features, replace_deprecated_keys(merged))
+    settings = replace_deprecated_keys(merged)
+    for adjust in find_functions(features, settings, "adjust"):
+        settings = settings | adjust(settings)
     secrets = find_secrets(settings)
     while True:
         errors = ErrorCollector(settings)
-        options = apply_defaults(settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
+        options = apply_defaults(features, settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
         errors.raise_if_any()
         validate(options, settings, errors)
-        validate_features(features, options, settings, errors)
+        for validate_feature in find_functions(features, settings, "validate"):
+            validate_feature(options, errors)
         ignored = {key: text for key, text in errors.by_key.items() if can_ignore(key, settings[key].value, options)}
         if not ignored:
             break
@@ -123,7 +122,7 @@ def load(
     refuse_missing_protection(settings, errors)
     warnings += check_missing_features(features, options, settings, errors)
     errors.raise_if_any()
-    warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
+    warnings += [*find_deprecation_warnings(merged), *find_warnings(features, options, settings)]
     warnings += check_log_subsystems(options, [feature.name for feature in features])
     locations = {key: setting.location for key, setting in settings.items()}
     watched = versions if options.auto_reload_config else {}

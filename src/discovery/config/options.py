@@ -5,12 +5,16 @@ Defaults are defined only here and in `model/sections.py`;
 `schema` derives the known keys, their types and defaults from these structs. When a key gets an
 effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
 
+The keys of features have their types here too, because a program without a feature must still read them (`Needs`).
+
 Source: Consul documentation (agent configuration reference).
 """
 
 # ruff: noqa: RUF012  msgspec copies empty defaults, but ruff does not see that an imported `Section` is a Struct.
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
+
+import msgspec
 
 from discovery.model.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
 from discovery.model.value_types import ValueType
@@ -25,6 +29,14 @@ Hosts: TypeAlias = Annotated[tuple[str, ...], ValueType.HOSTS]
 """A list of hosts, each with an optional port. It may contain templates."""
 Definitions: TypeAlias = tuple[dict[str, object], ...]
 """Services or checks as bodies of the HTTP API. Durations remain text."""
+
+
+class Needs(NamedTuple):
+    """Mark of a key that turns on a part of a feature. A program without that feature warns if the key is set."""
+
+    feature: str
+    is_protection: bool = False
+    """Whether such a program refuses to start instead."""
 
 
 class NodeLocality(Section, frozen=True, kw_only=True):
@@ -45,7 +57,7 @@ class Ports(Section, frozen=True, kw_only=True):
     serf_lan: int = 8301
     serf_wan: int = 8302
     server: int = 8300
-    sql: int = -1
+    sql: Annotated[int, Needs("sql")] = -1
     sidecar_min_port: int = 21000
     sidecar_max_port: int = 21255
 
@@ -222,7 +234,7 @@ class Audit(Section, frozen=True, kw_only=True):
 class Backup(Section, frozen=True, kw_only=True):
     """Scheduled backups of a server."""
 
-    directory: str = ""
+    directory: Annotated[str, Needs("backups")] = ""
     """Directory for the files. Empty: no backups."""
     interval: Seconds = 3600.0
     """Time between two backups."""
@@ -237,7 +249,7 @@ class Backup(Section, frozen=True, kw_only=True):
 class History(Section, frozen=True, kw_only=True):
     """History of checks, registrations and keys that this agent records. Consul does not have this block."""
 
-    retention: Seconds = 0.0
+    retention: Annotated[Seconds, Needs("history")] = 0.0
     """Time for which a state remains after it has ended. 0: no history."""
     max_rows: int = 1_000_000
     max_bytes: int = 512 << 20
@@ -248,7 +260,7 @@ class History(Section, frozen=True, kw_only=True):
 class Etcd(Section, frozen=True, kw_only=True):
     """The API of etcd on a server. Keys that etcd also has keep their names and meanings."""
 
-    enabled: bool = False
+    enabled: Annotated[bool, Needs("etcd")] = False
     listen_client_urls: tuple[str, ...] = ()
     advertise_client_urls: tuple[str, ...] = ()
     listen_metrics_urls: tuple[str, ...] = ()
@@ -283,9 +295,9 @@ class Etcd(Section, frozen=True, kw_only=True):
     """0: a tenth of the election timeout."""
     advertise_peer_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
-    exchange_gossip_keys: bool = False
-    verify_peer_address: bool = False
-    require_member_add: bool = False
+    exchange_gossip_keys: Annotated[bool, Needs("etcd", is_protection=True)] = False
+    verify_peer_address: Annotated[bool, Needs("etcd", is_protection=True)] = False
+    require_member_add: Annotated[bool, Needs("etcd", is_protection=True)] = False
     max_learners: int = 1
     strict_reconfig_check: bool = True
     enable_grpc_gateway: bool = True
@@ -314,14 +326,14 @@ class Ranges(Section, frozen=True, kw_only=True):
 
 
 class ConfigEntries(Section, frozen=True, kw_only=True):
-    bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
+    bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS, Needs("mesh")] = ()
     """Configuration entries that the leader creates if they do not exist."""
 
 
 class Connect(Section, frozen=True, kw_only=True):
     """Certificate authority for services, and for client agents with `auto_encrypt`."""
 
-    enabled: bool = False
+    enabled: Annotated[bool, Needs("mesh")] = False
     ca_provider: str = "consul"
     ca_config: dict[str, object] = {}
     """Initial settings of the authority. Later, only the HTTP API can change them."""
@@ -330,12 +342,45 @@ class Connect(Section, frozen=True, kw_only=True):
 class AutoEncrypt(Section, frozen=True, kw_only=True):
     """Certificates that servers issue to client agents."""
 
-    allow_tls: bool = False
+    allow_tls: Annotated[bool, Needs("mesh", is_protection=True)] = False
     """Whether this server issues them. This enables Connect."""
-    tls: bool = False
+    tls: Annotated[bool, Needs("mesh", is_protection=True)] = False
     """Whether this client requests one."""
     dns_san: tuple[str, ...] = ()
     ip_san: tuple[str, ...] = ()
+
+
+class FeatureTls(NamedTuple):
+    """TLS settings of the listeners of a feature. Its block has keys with the names of the three files."""
+
+    cert_file: str
+    key_file: str
+    trusted_ca_file: str
+    """Makes client certificates mandatory."""
+    alpn_protocols: tuple[str, ...] = ()
+
+
+class Derived(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of the core that have no key. A feature derives them from its own keys, in `complete` (`features.py`)."""
+
+    election_timeout: Seconds = 0.0
+    """0: `performance.raft_multiplier` decides."""
+    heartbeat_interval: Seconds = 0.0
+    """0: Raft's default share of the election timeout."""
+    advertise_server_port: int = 0
+    """Port under which other agents reach `ports.server`. 0: the same."""
+    requires_address_proofs: bool = False
+    """Whether a known server moves only to an address that it has signed."""
+    verifies_server_address: bool = False
+    """Whether the certificate of a server must name the address at which it was called."""
+    exchanges_gossip_keys: bool = False
+    """Whether a LAN pool without a key starts with a random one. The feature exchanges it with the other servers."""
+    allows_any_node_name: bool = False
+    """Whether a node name that DNS cannot serve causes no warning while the DNS port is closed."""
+    lan_tags: dict[str, str] = {}
+    """Further gossip tags of a server in the LAN pool."""
+    tls: dict[str, FeatureTls] = {}
+    """By the name of the feature's block. A reload reads these files together with those of the core."""
 
 
 class Options(Section, frozen=True, kw_only=True):
@@ -343,11 +388,12 @@ class Options(Section, frozen=True, kw_only=True):
 
     dev_mode: bool = False
     """Single server without persistence (`-dev`). This is a flag, not a key."""
+    derived: Derived = Derived()
 
     datacenter: str = "dc1"
     primary_datacenter: str = ""
     """Default: `datacenter`."""
-    default_intention_policy: str = ""
+    default_intention_policy: Annotated[str, Needs("mesh", is_protection=True)] = ""
     """Empty: `acl.default_policy` decides."""
     data_dir: str = ""
     node_name: str = ""
@@ -364,7 +410,7 @@ class Options(Section, frozen=True, kw_only=True):
     """Server that does not found the cluster and gets no vote. A migration also sets it for a learner of etcd."""
     pid_file: str = ""
     auto_reload_config: bool = False
-    enable_debug: bool = False
+    enable_debug: Annotated[bool, Needs("diagnostics")] = False
 
     bind_addr: Address = "0.0.0.0"
     advertise_addr: Address = ""
@@ -451,8 +497,8 @@ class Options(Section, frozen=True, kw_only=True):
     http_config: HttpConfig = HttpConfig()
     limits: Limits = Limits()
     disable_http_unprintable_char_filter: bool = False
-    ui: bool = False
-    ui_dir: str = ""
+    ui: Annotated[bool, Needs("ui")] = False
+    ui_dir: Annotated[str, Needs("ui")] = ""
     ui_content_path: str = "/ui/"
     ui_config: UiConfig = UiConfig()
 
@@ -481,11 +527,11 @@ class Options(Section, frozen=True, kw_only=True):
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()
     checks: Annotated[Definitions, ValueType.CHECKS] = ()
-    watches: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
+    watches: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS, Needs("watches")] = ()
     enable_script_checks: bool = False
     enable_local_script_checks: bool = False
     enable_central_service_config: bool = True
-    enable_external_checks: bool = False
+    enable_external_checks: Annotated[bool, Needs("external_checks")] = False
     """Whether this agent may run the checks of nodes without an agent."""
     external_checks_allow_local: tuple[str, ...] = ()
     check_update_interval: Seconds = 300.0

@@ -17,7 +17,7 @@ from msgspec import structs
 from discovery.model.sections import Section
 from discovery.model.value_types import ValueType
 
-from .options import Options
+from .options import Needs, Options
 
 
 class Effect(StrEnum):
@@ -42,6 +42,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     """Value that applies if the key is not set. None: unknown."""
     effect: Effect = Effect.APPLIED
     reloadable: bool = False
+    needs: Needs | None = None
 
 
 _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
@@ -208,7 +209,7 @@ _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswit
 _NOT_RELOADABLE: Final = frozenset({"dns_config.reuse_port"})
 """Exceptions in the reloadable sections."""
 
-_FLAGS_ONLY: Final = frozenset({"dev_mode"})
+_WITHOUT_KEY: Final = frozenset({"dev_mode", "derived"})
 _TYPES_BY_ANNOTATION: Final[Mapping[Any, ValueType]] = {
     bool: ValueType.BOOL,
     int: ValueType.INT,
@@ -268,10 +269,14 @@ def _list_option_keys(section: Section, prefix: str) -> Iterator[Key]:
         path, value = prefix + name, getattr(section, name)
         if isinstance(value, Section):
             yield from _list_option_keys(value, f"{path}.")
-        elif path not in _FLAGS_ONLY:
-            value_type = get_args(annotation)[1] if get_origin(annotation) is Annotated else _TYPES_BY_ANNOTATION[annotation]
+        elif path not in _WITHOUT_KEY:
+            plain, *marks = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
+            value_type = next((mark for mark in marks if isinstance(mark, ValueType)), None) or _TYPES_BY_ANNOTATION[plain]
+            needs = next((mark for mark in marks if isinstance(mark, Needs)), None)
             effect = Effect.NONE if path in _OPTIONS_WITHOUT_EFFECT_YET else Effect.APPLIED
-            yield Key(path=path, value_type=value_type, default=value, effect=effect, reloadable=_is_reloadable(path))
+            yield Key(
+                path=path, value_type=value_type, default=value, effect=effect, reloadable=_is_reloadable(path), needs=needs
+            )
 
 
 def _is_reloadable(path: str) -> bool:

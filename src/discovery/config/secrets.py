@@ -29,7 +29,10 @@ Hide = Callable[[str], str]
 
 def hide_secrets(options: Options) -> dict[str, Any]:
     """Return all options by name with secrets hidden, for `agent/self`."""
-    return _hide_in_section(options, "")
+    shown = _hide_in_section(options, "")
+    # It only repeats the values of keys.
+    del shown["derived"]
+    return shown
 
 
 def _hide_in_section(section: Section, prefix: str) -> dict[str, object]:

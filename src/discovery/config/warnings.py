@@ -5,13 +5,15 @@ Source: Consul's observed warnings.
 
 import ipaddress
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.model.feature import Feature
+
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
-from .etcd import find_etcd_warnings
+from .features import find_functions
 from .options import Options
 from .schema import DEPRECATED_KEYS, Effect, known_keys
 
@@ -27,24 +29,15 @@ LAN_KEYRING: Final = "serf/local.keyring"
 """File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
 
-def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
+def find_warnings(features: Sequence[Feature], options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about the complete configuration."""
-    if options.ports.dns > 0 or not options.etcd.enabled:
+    if options.ports.dns > 0 or not options.derived.allows_any_node_name:
         yield from _check_node_name(options.node_name)
     yield from _check_server_count(options, settings)
-    if options.config_entries.bootstrap and not options.server:
-        yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
-    if not options.server and any(key.startswith("connect.ca_") for key in settings):
-        yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."
     if options.auto_encrypt.allow_tls and not options.tls.internal_rpc.cert_file:
         yield "auto_encrypt.allow_tls has no effect without cert_file and key_file: clients cannot get a certificate. Set both."
-    if not options.server and any(key.startswith("ranges.") for key in settings):
-        yield "ranges has no effect on a client agent. Move it to the configuration of the servers."
-    yield from _check_backup(options, settings)
-    yield from _check_history(options, settings)
-    yield from _check_sql(options, settings)
-    if any(key.startswith("etcd.") for key in settings):
-        yield from find_etcd_warnings(options, settings)
+    for find in find_functions(features, settings, "find_warnings"):
+        yield from find(options, settings)
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options, settings)
@@ -62,33 +55,6 @@ def find_deprecation_warnings(settings: Settings) -> Iterator[str]:
     if "http_config.api_version" in settings:
         location = settings["http_config.api_version"].location
         yield f"http_config.api_version has no effect: the API is always that of current Consul. Remove the key ({location})"
-
-
-def _check_backup(options: Options, settings: Settings) -> Iterator[str]:
-    if not any(key.startswith("backup.") for key in settings):
-        return
-    if not options.server:
-        yield "backup has no effect on a client agent. Move it to the configuration of the servers."
-    elif not options.backup.directory:
-        yield "backup has no effect without backup.directory. Set it to turn backups on."
-
-
-def _check_history(options: Options, settings: Settings) -> Iterator[str]:
-    if "history.retention" not in settings and any(key.startswith("history.") for key in settings):
-        yield 'history has no effect without history.retention. Set it to turn the history on, for example to "30d".'
-    if options.acl.tokens.history and options.server:
-        yield "acl.tokens.history has no effect on a server, which records its own data. Only client agents need it."
-
-
-def _check_sql(options: Options, settings: Settings) -> Iterator[str]:
-    if options.ports.sql <= 0:
-        if "ports.sql" not in settings and any(key.startswith(("sql.", "tls.sql.", "addresses.sql")) for key in settings):
-            yield "the settings of the SQL port have no effect without ports.sql. Set it, for example to 8432."
-    elif not (options.has_open_http() or options.acl.is_denying_by_default() or options.tls.sql.verify_incoming):
-        yield (
-            "unlike the HTTP API, the SQL port lets every client read the catalog and change keys. "
-            "Set tls.sql.verify_incoming, or use ACLs that deny by default."
-        )
 
 
 def _check_node_name(name: str) -> Iterator[str]:
@@ -184,7 +150,7 @@ def check_gossip_encryption(options: Options) -> Iterator[str]:
     """Yield a warning if gossip has no key and other machines can reach it."""
     if options.encrypt or ipaddress.ip_address(options.serf_lan).is_loopback:
         return
-    if options.etcd.exchange_gossip_keys and options.ports.serf_wan <= 0:
+    if options.derived.exchanges_gossip_keys and options.ports.serf_wan <= 0:
         return
     if not options.disable_keyring_file and not options.dev_mode and (Path(options.data_dir) / LAN_KEYRING).exists():
         return

@@ -185,7 +185,8 @@ async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig
 
 def require_same_verification(old: Options, new: Options) -> None:
     """Raise `ConfigError` if the options verify TLS peers differently. A file that is removed by mistake must not open a port."""
-    keys = (*find_changed_keys(old.tls, new.tls, "tls."), *find_changed_keys(old.etcd, new.etcd, "etcd."))
+    # The flat keys are only the defaults of those in the block `tls`.
+    keys = (key for key in find_changed_keys(old, new, "") if "." in key)
     if changed := [key for key in keys if key.endswith(_VERIFICATION_KEYS)]:
         raise ConfigError(f'auto_reload_config does not change {", ".join(changed)}. Run "discovery reload" if this is intended')
 

@@ -1,4 +1,4 @@
-"""TLS contexts of the agent: for the server port, HTTPS, gRPC, etcd's API, SQL, outgoing connections and checks.
+"""TLS contexts of the agent: for the server port, HTTPS, gRPC, SQL, features, outgoing connections and checks.
 
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from discovery.config.load import LoadedConfig
-from discovery.config.options import Options, TlsInterface
+from discovery.config.options import FeatureTls, Options, TlsInterface
 from discovery.config.read import FileVersions, read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
@@ -38,7 +38,7 @@ class Contexts(msgspec.Struct, frozen=True):
     rpc: TlsContexts
     https: TlsContexts
     grpc: TlsContexts
-    etcd: TlsContexts | None
+    features: dict[str, TlsContexts]
     sql: TlsContexts | None
     checks: CheckContexts
     files: FileVersions
@@ -117,9 +117,10 @@ class Certificates:
         """Return the context for the next gRPC connection with TLS, or None without a certificate."""
         return self._get_incoming(self._contexts.grpc)
 
-    def etcd(self) -> ssl.SSLContext | None:
-        """Return the context for the next TLS connection to etcd's API, or None without a certificate."""
-        return self._contexts.etcd.incoming if self._contexts.etcd else None
+    def get_feature_context(self, block: str) -> ssl.SSLContext | None:
+        """Return the context for the next TLS connection to a feature (`Derived.tls`), or None without a certificate."""
+        contexts = self._contexts.features.get(block)
+        return contexts.incoming if contexts else None
 
     def sql(self) -> PortableTls | None:
         """Return the settings of the SQL port, or None if the configuration has no such port."""
@@ -142,14 +143,14 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
     """Read and check all certificates, keys and authorities of a configuration. Raises `ConfigError`."""
     options = loaded.options
     rpc, https, grpc = rpc_options(options), https_options(options), grpc_options(options)
-    etcd = _etcd_options(options)
+    features = {block: _feature_options(options, tls) for block, tls in options.derived.tls.items()}
     sql = _listener_options(options, options.tls.sql, uses_issued=True) if options.ports.sql > 0 else None
-    files = read_file_versions(_list_files(rpc, https, grpc, etcd, sql or TlsOptions()))
+    files = read_file_versions(_list_files(rpc, https, grpc, *features.values(), sql or TlsOptions()))
     return Contexts(
         rpc=_read(rpc, "tls.internal_rpc", loaded),
         https=_read(https, "tls.https", loaded),
         grpc=_read(grpc, "tls.grpc", loaded),
-        etcd=_read(etcd, "etcd", loaded) if etcd.cert_file else None,
+        features={block: _read(each, block, loaded) for block, each in features.items()},
         sql=_read(sql, "tls.sql", loaded) if sql else None,
         checks=_read_for_checks(options, loaded),
         files=files,
@@ -170,8 +171,8 @@ def _read(options: TlsOptions, interface: str, loaded: LoadedConfig) -> TlsConte
     try:
         return read_contexts(options)
     except InvalidTls as error:
-        own = f"{interface}.{error.option}".replace("etcd.ca_file", "etcd.trusted_ca_file")
-        keys = (own, error.option, *_OTHER_KEYS.get(error.option, ()))
+        own = "trusted_ca_file" if error.option == "ca_file" and interface in loaded.options.derived.tls else error.option
+        keys = (f"{interface}.{own}", error.option, *_OTHER_KEYS.get(error.option, ()))
         raise ConfigError(f"{error}{loaded.describe_location(*keys)}") from None
 
 
@@ -196,8 +197,8 @@ def rpc_options(options: Options) -> TlsOptions:
         _interface_options(options, rpc),
         # A client agent has no server port, but often the same settings as the servers.
         verify_incoming=rpc.verify_incoming and not is_issued,
-        verify_outgoing=rpc.verify_outgoing or is_issued or options.etcd.verify_peer_address,
-        verify_server_address=options.etcd.verify_peer_address,
+        verify_outgoing=rpc.verify_outgoing or is_issued or options.derived.verifies_server_address,
+        verify_server_address=options.derived.verifies_server_address,
         issues_certificates=options.auto_encrypt.allow_tls and bool(rpc.cert_file),
         verify_server_hostname=rpc.verify_server_hostname,
         verify_raft_hostname=options.verify_raft_hostname,
@@ -216,17 +217,15 @@ def grpc_options(options: Options) -> TlsOptions:
     return msgspec.structs.replace(_listener_options(options, grpc, uses_issued=grpc.use_auto_cert), alpn_protocols=("h2",))
 
 
-def _etcd_options(options: Options) -> TlsOptions:
-    etcd = options.etcd
+def _feature_options(options: Options, tls: FeatureTls) -> TlsOptions:
     return TlsOptions(
-        ca_file=etcd.trusted_ca_file,
-        cert_file=etcd.cert_file,
-        key_file=etcd.key_file,
-        verify_incoming=bool(etcd.trusted_ca_file),
+        ca_file=tls.trusted_ca_file,
+        cert_file=tls.cert_file,
+        key_file=tls.key_file,
+        verify_incoming=bool(tls.trusted_ca_file),
         min_version=options.tls_min_version,
         cipher_suites=_openssl_ciphers(options.tls_cipher_suites),
-        # Clients of gRPC offer only HTTP/2. Those that offer both, such as curl, want the JSON gateway.
-        alpn_protocols=("http/1.1", "h2"),
+        alpn_protocols=tls.alpn_protocols,
     )
 
 

@@ -16,11 +16,12 @@ from discovery.membership.pool import Event, GossipPool, Member, MemberStatus, P
 from discovery.model.agent import MemberInfo
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold, join_host_port
+from discovery.model.server_members import CLUSTER_NAME_TAG
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import keyring
-from .settings import CLUSTER_NAME_TAG, gossip_tags, lan_timing, wan_timing
+from .settings import gossip_tags, lan_timing, wan_timing
 
 _LAN_FILES: Final = ("serf/local.snapshot", LAN_KEYRING)
 _WAN_FILES: Final = ("serf/remote.snapshot", "serf/remote.keyring")
@@ -37,7 +38,7 @@ def create_lan_pool(
     tags = gossip_tags(schema, options, node_id)
     rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
-    own_keys = [secrets.token_bytes(32)] if options.etcd.exchange_gossip_keys else None
+    own_keys = [secrets.token_bytes(32)] if options.derived.exchanges_gossip_keys else None
     pool = PoolOptions(
         name=options.node_name,
         bind_address=options.serf_lan or options.bind_addr,

@@ -155,7 +155,7 @@ class _Process:
             "Server": server,
             "Client Addr": f"[{' '.join(addresses)}] (HTTP: {ports.http}, HTTPS: {ports.https}, DNS: {ports.dns})",
             "Cluster Addr": f"{options.advertise_addr} (LAN: {ports.serf_lan}, WAN: {ports.serf_wan})",
-            "Encrypt": f"Gossip: {_format_bool(options.encrypt or options.etcd.exchange_gossip_keys)}, "
+            "Encrypt": f"Gossip: {_format_bool(options.encrypt or options.derived.exchanges_gossip_keys)}, "
             f"TLS-Outgoing: {_format_bool(rpc_tls.verify_outgoing)}, TLS-Incoming: {_format_bool(rpc_tls.verify_incoming)}",
         }
         if url := self._find_home_url(options):

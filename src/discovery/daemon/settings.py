@@ -1,6 +1,5 @@
 """Translation of the configuration into the settings of each package."""
 
-import hashlib
 import re
 import ssl
 from collections.abc import Callable, Sequence
@@ -26,7 +25,7 @@ from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG, RESTORED_FOLDER_TAG
+from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -38,7 +37,6 @@ from . import open_files
 from .info import COMPATIBLE_VERSION
 
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
-CLUSTER_NAME_TAG: Final = "etcd_cluster"
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
@@ -85,7 +83,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         tags[EXTERNAL_CHECKS_TAG] = "1"
     if not options.server:
         return tags
-    tags |= {"raft_vsn": "3", "port": str(options.etcd.advertise_peer_port or options.ports.server), CONNECT_CA_TAG: "1"}
+    tags |= {"raft_vsn": "3", "port": str(options.derived.advertise_server_port or options.ports.server), CONNECT_CA_TAG: "1"}
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):
@@ -97,11 +95,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         tags |= {"nonvoter": "1", "read_replica": "1"}
     if options.tls.internal_rpc.cert_file:
         tags["use_tls"] = "1"
-    if options.etcd.has_restored_folder and not wan:
-        tags[RESTORED_FOLDER_TAG] = "1"
-    if options.etcd.cluster_name and not wan:
-        tags[CLUSTER_NAME_TAG] = hashlib.sha256(options.etcd.cluster_name.encode()).hexdigest()[:16]
-    return tags
+    return tags if wan else tags | options.derived.lan_tags
 
 
 # --- Gossip ----------------------------------------------------------------------------------------------------------
@@ -162,9 +156,8 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         bind_address=options.bind_addr,
         advertise_address=options.advertise_addr,
         port=options.ports.server,
-        advertise_port=options.etcd.advertise_peer_port,
-        # Also with mutual TLS, because etcd's clients often have certificates of the same authority.
-        requires_address_proofs=options.etcd.require_member_add,
+        advertise_port=options.derived.advertise_server_port,
+        requires_address_proofs=options.derived.requires_address_proofs,
         bootstrap_expect=options.bootstrap_expect,
         raft=raft_options(options),
         snapshots=snapshot_policy(options),
@@ -182,7 +175,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
 
 
 def raft_options(options: Options) -> RaftOptions:
-    timeout, interval, default = options.etcd.election_timeout, options.etcd.heartbeat_interval, RaftOptions()
+    timeout, interval, default = options.derived.election_timeout, options.derived.heartbeat_interval, RaftOptions()
     if not timeout:
         return RaftOptions(raft_multiplier=1 if options.dev_mode else options.performance.raft_multiplier)
     factor = timeout / default.election_timeout

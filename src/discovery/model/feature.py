@@ -11,8 +11,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `http.py`     | `ROUTES`, each with its access rule                       | with the first request below one of `paths`       |
 | `agent.py`    | `run(agent)`, an asynchronous context manager             | if enabled                                        |
 | `client.py`   | `run(client)`, a task that may set a `KeyRouter`          | by client agents, while a server has `client_tag` |
-| `validation.py` | `validate(options, errors)`: checks of its configuration | if one of `validated_keys` is set                |
-| `settings.py` | `adjust(settings)`: settings from its own files           | if `adjusting_key` is set                         |
+| `validation.py` | defaults, errors and warnings (`config/features.py`)    | if one of its `keys` is set                       |
 | `commands.py` | commands of the program                                   | when called                                       |
 | `static/`     | its pages of the web interface (docs/ui.md)               | by the browser, on demand                         |
 """
@@ -71,7 +70,7 @@ class KeyRead(NamedTuple):
 
 
 class Feature(NamedTuple):
-    """Declaration of an optional feature."""
+    """Declaration of an optional feature. Add a field only if several features need it."""
 
     package: str
     """Name of the feature's package: its `__name__`."""
@@ -104,10 +103,8 @@ class Feature(NamedTuple):
     """Gossip tag by which servers make client agents run its `client.py` (`ServerContext.set_gossip_tag`)."""
     starts_on_reload: bool = False
     """Whether a reload can enable it. Its keys must be reloadable then."""
-    validated_keys: tuple[str, ...] = ()
-    """Prefixes of the configuration keys that its `validation.py` checks."""
-    adjusting_key: str = ""
-    """Configuration key with which its `settings.py` is asked for settings that replace the configured ones."""
+    keys: tuple[str, ...] = ()
+    """Prefixes of the configuration keys whose rules are in its `validation.py`."""
 
     has_external_data: bool = False
     """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`)."""

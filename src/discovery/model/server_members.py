@@ -26,6 +26,8 @@ EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
 
+CLUSTER_NAME_TAG: Final = "etcd_cluster"
+"""Gossip tag with a hash of the name of the cluster. Servers with different values refuse each other."""
 RESTORED_FOLDER_TAG: Final = "etcd_folder"
 """Gossip tag of a server that has started on a folder of `etcdutl snapshot restore`."""
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config.etcd_settings.peers import find_gossip_port, find_peer_port
-from discovery.config.etcd_settings.table import SETTINGS, Kind
 from discovery.config.load import LoadedConfig, load
 from discovery.config.tree import ConfigError
 from discovery.features import FEATURES
 from discovery.features.etcd.commands import FLAGS, create_sources
+from discovery.features.etcd.settings.peers import find_gossip_port, find_peer_port
+from discovery.features.etcd.settings.table import SETTINGS, Kind
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, until
 
 from .helpers import etcdctl, require

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from discovery.config.etcd import read_retention
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Etcd
 from discovery.config.tree import ConfigError
@@ -14,6 +13,7 @@ from discovery.daemon.errors import StartFailed
 from discovery.daemon.settings import raft_options
 from discovery.features import FEATURES
 from discovery.features.etcd.agent import link_raft_directory
+from discovery.features.etcd.validation import read_retention
 
 PRODUCTION = (Path(__file__).parent / "etcd.conf.yml").read_text()
 

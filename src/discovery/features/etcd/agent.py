@@ -107,14 +107,15 @@ async def serve(agent: AgentContext, backend: ServerBackend) -> AsyncIterator[No
     options = agent.options
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
+    get_context = partial(agent.certificates.get_feature_context, "etcd")
     try:
         for texts, listen in ((etcd.listen_client_urls, server.listen), (etcd.listen_metrics_urls, server.listen_for_monitoring)):
             for socket_url in dict.fromkeys(filter(None, map(parse_socket_url, texts))):
-                context = agent.certificates.etcd if socket_url.has_tls else None
+                context = get_context if socket_url.has_tls else None
                 with opening(f"etcd's API on {socket_url.path}"):
                     await listen(Listener(unix_path=socket_url.path, tls_context=context, handshake_timeout=timeout))
             for url in _list_bound_urls([text for text in texts if not parse_socket_url(text)]):
-                context = agent.certificates.etcd if url.has_tls else None
+                context = get_context if url.has_tls else None
                 with opening(f"etcd's API on {url}"):
                     await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
         _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))

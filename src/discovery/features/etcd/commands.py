@@ -14,13 +14,13 @@ from discovery.cli.action import Action
 from discovery.cli.commands.agent import start_agent
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, read_flags
-from discovery.config.etcd_settings.table import EXPERIMENTAL, EXPERIMENTAL_PREFIX, SETTINGS, EtcdSetting, Kind
-from discovery.config.etcd_settings.values import EtcdValue
 from discovery.config.load import Sources
 from discovery.config.merge import COMMAND_LINE
 from discovery.config.tree import ConfigError
 
 from .api.version import SERVER_VERSION
+from .settings.table import EXPERIMENTAL, EXPERIMENTAL_PREFIX, SETTINGS, EtcdSetting, Kind
+from .settings.values import EtcdValue
 
 _CONFIG_FILE, _VERSION = "config-file", "version"
 _PREFIX: Final = "ETCD_"

@@ -1,20 +1,23 @@
-"""Defaults, errors and warnings of the `etcd` block. Imported only if one of its keys is set."""
+"""Defaults, errors and warnings of the block `etcd`, and the options of the core that follow from it."""
 
+import hashlib
 from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.config.addresses import is_ip, is_unspecified
+from discovery.config.decode import Settings
+from discovery.config.error_collector import ErrorCollector
+from discovery.config.options import Derived, Etcd, FeatureTls, Options
 from discovery.model.duration import Duration
 from discovery.model.extras import format_install_command
 from discovery.model.limits import MAX_PORT
+from discovery.model.server_members import CLUSTER_NAME_TAG, RESTORED_FOLDER_TAG
 from discovery.model.urls import Url, parse_socket_url, parse_url, uses_tls
 
-from .addresses import is_ip, is_unspecified
-from .decode import Settings
-from .error_collector import ErrorCollector
-from .options import Etcd, Options
+from .settings.restored_folder import read_restored_folder
 
 _CLIENT_PORT: Final = 2379
 _LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
@@ -39,9 +42,18 @@ def read_retention(etcd: Etcd) -> float:
     return Duration.parse(text).seconds
 
 
-def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
-    """Return `options` with the default URLs. Add the errors of the block to `errors`."""
+def adjust(settings: Settings) -> Settings:
+    return read_restored_folder(settings) if "etcd.enabled" in settings and settings["etcd.enabled"].value else {}
+
+
+def complete(options: Options, errors: ErrorCollector) -> Options:
+    """Return `options` with the default URLs and the derived options. Add the errors of the block to `errors`.
+
+    A disabled block is replaced by the defaults, so that none of its keys applies.
+    """
     etcd = options.etcd
+    if not etcd.enabled:
+        return replace(options, etcd=Etcd())
     default = (str(Url(bool(etcd.cert_file), host, _CLIENT_PORT)) for host in options.client_addr)
     etcd = replace(etcd, listen_client_urls=tuple(dict.fromkeys(etcd.listen_client_urls or default)))
     problems = [*_check_agent(options), *_check_numbers(etcd), *_check_timing(etcd), *_check_compaction(etcd)]
@@ -55,7 +67,28 @@ def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     if not problems and not etcd.advertise_client_urls:
         reachable = (_make_reachable(url, options.advertise_addr) for url in etcd.listen_client_urls)
         etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(reachable)))
-    return replace(options, etcd=etcd)
+    return replace(options, etcd=etcd, derived=_derive(etcd, options.derived))
+
+
+def _derive(etcd: Etcd, derived: Derived) -> Derived:
+    tags = {RESTORED_FOLDER_TAG: "1"} if etcd.has_restored_folder else {}
+    if etcd.cluster_name:
+        tags[CLUSTER_NAME_TAG] = hashlib.sha256(etcd.cluster_name.encode()).hexdigest()[:16]
+    # Clients of gRPC offer only HTTP/2. Those that offer both, such as curl, want the JSON gateway.
+    tls = FeatureTls(etcd.cert_file, etcd.key_file, etcd.trusted_ca_file, alpn_protocols=("http/1.1", "h2"))
+    return replace(
+        derived,
+        election_timeout=etcd.election_timeout,
+        heartbeat_interval=etcd.heartbeat_interval,
+        advertise_server_port=etcd.advertise_peer_port,
+        # Also with mutual TLS, because etcd's clients often have certificates of the same authority.
+        requires_address_proofs=etcd.require_member_add,
+        verifies_server_address=etcd.verify_peer_address,
+        exchanges_gossip_keys=etcd.exchange_gossip_keys,
+        allows_any_node_name=True,
+        lan_tags=derived.lan_tags | tags,
+        tls=derived.tls | ({"etcd": tls} if etcd.cert_file else {}),
+    )
 
 
 def _make_reachable(text: str, address: str) -> str:
@@ -129,7 +162,7 @@ def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
 # --- Warnings ---
 
 
-def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
+def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about a valid block."""
     etcd = options.etcd
     if not etcd.enabled:

@@ -14,7 +14,7 @@ _METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, sc
 FEATURE: Final = Feature(
     package=__name__,
     is_enabled=lambda options: options.history.retention > 0,
-    validated_keys=("history.",),
+    keys=("history.", "acl.tokens.history"),
     paths=("/v1/history/",),
     cli={
         "history": "Shows earlier changes of services, nodes and checks",

@@ -1,7 +1,9 @@
 """Checks of the block `history`."""
 
+from collections.abc import Iterator
 from typing import Final
 
+from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
 
@@ -19,3 +21,10 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     for prefix in history.kv_prefixes:
         if prefix.startswith("/"):
             errors.add(f'history.kv_prefixes has "{prefix}", but keys do not begin with "/". Remove it', "history.kv_prefixes")
+
+
+def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
+    if "history.retention" not in settings and any(key.startswith("history.") for key in settings):
+        yield 'history has no effect without history.retention. Set it to turn the history on, for example to "30d".'
+    if options.acl.tokens.history and options.server:
+        yield "acl.tokens.history has no effect on a server, which records its own data. Only client agents need it."

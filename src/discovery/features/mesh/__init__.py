@@ -12,7 +12,7 @@ FEATURE: Final = Feature(
     starts_on_server=lambda options: True,
     paths=("/v1/config", "/v1/connect/", "/v1/agent/connect/", "/v1/discovery-chain/", "/v1/internal/ui/topology"),
     is_enabled=lambda o: o.ports.grpc > 0 or o.ports.grpc_tls > 0 or o.auto_encrypt.tls or o.auto_encrypt.allow_tls,
-    validated_keys=("connect.ca_", "config_entries.bootstrap"),
+    keys=("connect.ca_", "config_entries.bootstrap"),
     extra="mesh",
     cli={
         "config": "Manages central configuration entries",

@@ -1,9 +1,11 @@
 """Validation of the settings of the certificate authority, and of `config_entries.bootstrap`."""
 
+from collections.abc import Iterator
 from importlib.util import find_spec
 
 import msgspec
 
+from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Connect, Options
 from discovery.config.tree import ConfigError
@@ -61,3 +63,10 @@ def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
             ConfigEntryRequest(op="upsert-cas", kind=given["Kind"], name=name, entry=entry, datacenter=options.datacenter)
         )
     return tuple(requests)
+
+
+def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
+    if options.config_entries.bootstrap and not options.server:
+        yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
+    if not options.server and any(key.startswith("connect.ca_") for key in settings):
+        yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."

@@ -31,6 +31,7 @@ FEATURE: Final = Feature(
     methods=_METHODS,
     capabilities=(RANGES,),
     has_external_data=True,
+    keys=("ranges.",),
     paths=("/v1/operator/range/",),
     cli={"range": "Moves prefixes of the KV store into Raft groups of their own"},
     client_tag=routing_schema.CLIENT_TAG,

@@ -8,6 +8,6 @@ FEATURE: Final = Feature(
     package=__name__,
     is_enabled=lambda options: options.ports.sql > 0,
     extra="sql",
-    validated_keys=("ports.sql", "sql."),
+    keys=("ports.sql", "sql.", "tls.sql.", "addresses.sql"),
     cli={"sql": "Queries the catalog, keys, sessions, members and history with SQL"},
 )

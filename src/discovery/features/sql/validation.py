@@ -1,8 +1,10 @@
 """Checks of the configuration of the SQL port."""
 
+from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Final
 
+from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
 from discovery.config.sizes import parse_size
@@ -30,3 +32,14 @@ def _validate_memory(text: str, errors: ErrorCollector) -> None:
             errors.add(f'sql.max_memory cannot be "{text}": expected at least "{_MIN_MEMORY}"', "sql.max_memory")
     except ValueError as error:
         errors.add(f'sql.max_memory cannot be "{text}": {error}', "sql.max_memory")
+
+
+def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
+    if options.ports.sql <= 0:
+        if "ports.sql" not in settings and any(key.startswith(("sql.", "tls.sql.", "addresses.sql")) for key in settings):
+            yield "the settings of the SQL port have no effect without ports.sql. Set it, for example to 8432."
+    elif not (options.has_open_http() or options.acl.is_denying_by_default() or options.tls.sql.verify_incoming):
+        yield (
+            "unlike the HTTP API, the SQL port lets every client read the catalog and change keys. "
+            "Set tls.sql.verify_incoming, or use ACLs that deny by default."
+        )

@@ -8,5 +8,5 @@ FEATURE: Final = Feature(
     package=__name__,
     is_enabled=lambda options: bool(options.watches),
     starts_on_reload=True,
-    validated_keys=("watches",),
+    keys=("watches",),
 )

@@ -10,7 +10,6 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.config.etcd import read_retention
 from discovery.features.etcd.schema import (
     ETCD_LEASES,
     ETCD_MEMBER,
@@ -28,6 +27,7 @@ from discovery.features.etcd.state.backend import RaftStatus, Tracker
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
+from discovery.features.etcd.validation import read_retention
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
 from discovery.server.context import ServerContext

@@ -9,21 +9,21 @@ from contextlib import suppress
 from typing import Final, cast
 
 from discovery.config.decode import Setting, Settings
-from discovery.config.etcd_settings.peers import find_gossip_port
+from discovery.features.etcd.files.bbolt import DamagedFile
+from discovery.features.etcd.files.database import Member
+from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.model.identifiers import join_host_port
 from discovery.model.urls import parse_url
 
-from .files.bbolt import DamagedFile
-from .files.database import Member
-from .files.folder import EtcdFolder
+from .peers import find_gossip_port
 
 _SOURCE: Final = "initial-cluster"
 
 
-def adjust(settings: Settings) -> Settings:
+def read_restored_folder(settings: Settings) -> Settings:
     """Return the settings that follow from a restored folder. Empty if there is none."""
     values = {key: setting.value for key, setting in settings.items()}
-    if not (values.get("etcd.enabled") and values.get("data_dir")):
+    if not values.get("data_dir"):
         return {}
     is_explicit = "bootstrap" in settings or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias != _SOURCE)
     folder = EtcdFolder(str(values["data_dir"]), str(values.get("etcd.wal_dir", "")))

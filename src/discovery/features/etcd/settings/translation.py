@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Final
 
 from discovery.config.decode import Decoded
-from discovery.config.etcd import RANGES
 from discovery.config.merge import COMMAND_LINE
 from discovery.config.tls import CIPHER_SUITE
+from discovery.features.etcd.validation import RANGES
 from discovery.model.duration import Duration
 from discovery.model.go_text import parse_bool
 from discovery.model.urls import uses_tls

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.cli.errors import CommandError
-from discovery.config.etcd_settings.peers import find_gossip_port
 from discovery.config.options import Options
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.etcd.api import messages as m
+from discovery.features.etcd.settings.peers import find_gossip_port
 from discovery.features.etcd.state.operations import ALARM_NAMES, CORRUPT
 from discovery.features.migration.takeover.configuration import check_http_access
 from discovery.features.migration.takeover.old_servers import OldServer

@@ -66,7 +66,10 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
     if overrides.imports_etcd:
         if port := overrides.temporary_port:
             options = replace(
-                options, ports=replace(options.ports, server=port), etcd=replace(options.etcd, advertise_peer_port=0)
+                options,
+                ports=replace(options.ports, server=port),
+                etcd=replace(options.etcd, advertise_peer_port=0),
+                derived=replace(options.derived, advertise_server_port=0),
             )
         return replace(options, read_replica=not overrides.size)
     if overrides.copies_authority:
