@@ -7,14 +7,17 @@ import logging
 import re
 import threading
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from discovery.model.feature import Feature, Metric
 from discovery.telemetry import TRACE, Counter, Family, Gauge, Histogram, LogOptions, Logs, Metrics, Sample, fields, parse_level
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from tests.local.helpers import simulate
+from tests.schema import SCHEMA
 
 RAFT_ALERTS = {
     "raft_leader_elections_total": "counter",
@@ -57,7 +60,7 @@ def types_of(metrics: Metrics) -> dict[str, str]:
 
 
 def test_first_scrape_has_all_series_with_their_types() -> None:
-    types = types_of(Metrics())
+    types = types_of(Metrics(of_features=SCHEMA.metrics))
     for name, kind in (RAFT_ALERTS | CONSUL_NAMES).items():
         assert types.get(name.removesuffix("_bucket")) == kind, name
     names = {name.partition("{")[0] for name in series_of(Metrics())}
@@ -73,6 +76,33 @@ def test_every_series_is_used() -> None:
     instruments = [name for name, value in vars(Metrics()).items() if isinstance(value, Counter | Gauge | Family)]
     assert len(instruments) > 80
     assert [name for name in instruments if f".{name}" not in code] == []
+
+
+@pytest.mark.parametrize("feature", SCHEMA.features, ids=lambda feature: feature.name)
+def test_feature_declares_exactly_the_series_that_it_uses(feature: Feature) -> None:
+    package = import_module(feature.package)
+    code = "".join(file.read_text() for file in Path(package.__path__[0]).rglob("*.py"))
+    used = re.findall(r"metrics\.(?:gauge|counter|sample)\(([A-Z_]+)\)", code)
+    assert {getattr(package, name) for name in used} == set(feature.metrics)
+    assert set(re.findall(r'read_gauge\("(.+?)"', code)) <= {each.name for each in SCHEMA.metrics if "gauge" in each.kind}
+
+
+def test_series_of_a_feature_exist_before_it_runs() -> None:
+    declared = (
+        Metric("a.count", "counter", "Count"),
+        Metric("a.time", "duration", "Time"),
+        Metric("a.size", "gauge", "Size"),
+        Metric("a.known", "leader_gauge", "Known", initial=0),
+        Metric("a.unknown", "leader_gauge", "Unknown"),
+    )
+    metrics = Metrics(prefix="", of_features=declared)
+    before = series_of(metrics).keys()
+    assert {"a_count", "a_time_count", "a_size"} <= before
+    metrics.is_leader = lambda: True
+    assert {name for name in series_of(metrics).keys() - before if name.startswith("a_")} == {"a_known"}
+    assert (metrics.read_gauge("a.size"), metrics.read_gauge("b.size")) == (None, None)
+    metrics.gauge(declared[2]).set(5)
+    assert series_of(metrics)["a_size"] == metrics.read_gauge("a.size") == 5
 
 
 def test_prometheus_output_is_well_formed() -> None:

@@ -111,7 +111,7 @@ class Node:
         self.host = unused_host()
         self.expect = 0
         self.tags: dict[str, str] = {}
-        self.metrics = Metrics(node=name)
+        self.metrics = Metrics(node=name, of_features=SCHEMA.metrics)
         self.failures: list[BaseException] = []
         self.running = False
         self.server: Server

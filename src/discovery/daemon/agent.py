@@ -334,7 +334,13 @@ class Agent:
     def _start_metrics(self) -> Metrics:
         telemetry = self.options.telemetry
         host = "" if telemetry.disable_hostname else socket.gethostname()
-        metrics = Metrics(prefix=telemetry.metrics_prefix, host=host, node=self.options.node_name, version=COMPATIBLE_VERSION)
+        metrics = Metrics(
+            prefix=telemetry.metrics_prefix,
+            host=host,
+            node=self.options.node_name,
+            version=COMPATIBLE_VERSION,
+            of_features=self._schema.metrics,
+        )
         metrics.set_filter(telemetry.prefix_filter, default=telemetry.filter_default)
         loop = asyncio.get_running_loop()
         supervise(metrics.task_failures.inc, lambda: self.finish(1))

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, Protocol
 
+from discovery.model.feature import Metric
 from discovery.telemetry import ClientApi, Counter, Family, Gauge, Sample
 
 _CATALOG_COUNTERS: Final = {
@@ -27,9 +28,8 @@ class Metrics(Protocol):
     """Number of connections refused because of `http_max_conns_per_client`."""
     health_service_panic: Family[Counter]
     """Lookups that returned unhealthy instances because of the panic threshold, by service."""
-    mesh_leaf_expiry: Gauge
-    mesh_leaf_overdue: Gauge
 
+    def gauge(self, declaration: Metric) -> Gauge: ...
     def as_json(self) -> Mapping[str, object]: ...
     def as_prometheus(self) -> bytes: ...
     async def wait_for_window(self) -> None: ...

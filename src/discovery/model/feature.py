@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from operator import or_
 from types import GenericAlias
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -69,6 +69,19 @@ class KeyRead(NamedTuple):
     is_feed: bool = False
 
 
+class Metric(NamedTuple):
+    """Series without labels. The feature passes it to `Metrics.gauge`, `counter` or `sample`, which return its instrument.
+
+    Every agent has the series from its start, also while the feature is off. Only the leader reports a `leader_gauge`, and only
+    while it has a value. A `duration` is observed in seconds. `initial` is the first value of a gauge.
+    """
+
+    name: str
+    kind: Literal["counter", "duration", "gauge", "leader_gauge"]
+    help: str
+    initial: float | None = None
+
+
 class Feature(NamedTuple):
     """Declaration of an optional feature. Add a field only if several features need it."""
 
@@ -105,6 +118,7 @@ class Feature(NamedTuple):
     """Whether a reload can enable it. Its keys must be reloadable then."""
     keys: tuple[str, ...] = ()
     """Prefixes of the configuration keys whose rules are in its `validation.py`."""
+    metrics: tuple[Metric, ...] = ()
 
     has_external_data: bool = False
     """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`)."""
@@ -137,7 +151,7 @@ class Schema:
     """Commands, RPC methods, snapshot sections and capabilities of the core and of `features`.
 
     There is no default: a store without some feature would skip its disposable data silently. Raises `ValueError` if a tag, a
-    method, a section, a capability or a path is declared twice.
+    method, a section, a capability, a path or a metric is declared twice.
     """
 
     def __init__(self, features: Iterable[Feature]) -> None:
@@ -168,6 +182,8 @@ class Schema:
         }
         """Decoder for a list of rows, by the number of their section."""
         _unique("path", ((path, f) for f in whole for path in f.paths))
+        self.metrics = tuple(_unique("metric", ((m.name, m) for f in whole for m in f.metrics)).values())
+        """Series of all features."""
         union: Any = reduce(or_, self.commands.values())
         self._block_decoder = msgspec.msgpack.Decoder(list[union], dec_hook=convert_field)
 

@@ -1,4 +1,4 @@
-"""All metrics of an agent, and their output as JSON and for Prometheus.
+"""The metrics of an agent, and their output as JSON and for Prometheus.
 
 Consul's names have dots (`consul.raft.apply`), which become underscores for Prometheus. Durations are observed in seconds and
 returned in milliseconds, as by Consul. The JSON output covers the last complete window of ten seconds. Four series have the names
@@ -13,7 +13,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -24,6 +24,9 @@ from .prometheus import Kind, Series, encode_series, unlabelled
 
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
+
+Declaration: TypeAlias = tuple[str, str, str, float | None]
+"""Series of a feature: a `Metric` of `model/feature.py`."""
 
 
 class ClientApi(msgspec.Struct, frozen=True):
@@ -77,16 +80,25 @@ class _Series(msgspec.Struct, frozen=True):
 class Metrics:
     """All series of an agent. Those without labels exist from the start, except the gauges of the leader.
 
-    `host` is part of the names of gauges (empty: `telemetry.disable_hostname`). `node` is the value of the label `node`. Use this
-    class only on the event loop.
+    `host` is part of the names of gauges (empty: `telemetry.disable_hostname`). `node` is the value of the label `node`.
+    `of_features` are the series that features declare. Use this class only on the event loop.
     """
 
-    def __init__(self, *, prefix: str = "consul", host: str = "", node: str = "", version: str = "") -> None:
+    def __init__(
+        self,
+        *,
+        prefix: str = "consul",
+        host: str = "",
+        node: str = "",
+        version: str = "",
+        of_features: Iterable[Declaration] = (),
+    ) -> None:
         self._prefix = f"{prefix}." if prefix else ""
         self._host = host
         self._node = node
         self._series: list[_Series] = []
         self._copies: dict[str, Family[Counter] | Family[Sample]] = {}
+        self._of_features: dict[str, Instrument] = {}
         self._rules: list[tuple[str, bool]] = []
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
@@ -101,6 +113,8 @@ class Metrics:
         self._declare_listeners()
         self._declare_store()
         self._declare_agent(version)
+        for declaration in of_features:
+            self._declare(declaration)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the first window."""
@@ -137,6 +151,29 @@ class Metrics:
         self._rules = sorted(valid, key=lambda rule: (-len(rule[0]), rule[1]))
         self._allowed_by_default = default
 
+    def gauge(self, declaration: Declaration) -> Gauge:
+        """Return a gauge of a feature."""
+        instrument = self._declare(declaration)
+        assert isinstance(instrument, Gauge)
+        return instrument
+
+    def counter(self, declaration: Declaration) -> Counter:
+        """Return a counter of a feature."""
+        instrument = self._declare(declaration)
+        assert isinstance(instrument, Counter)
+        return instrument
+
+    def sample(self, declaration: Declaration) -> Sample:
+        """Return a duration of a feature."""
+        instrument = self._declare(declaration)
+        assert isinstance(instrument, Sample)
+        return instrument
+
+    def read_gauge(self, name: str) -> float | None:
+        """Return the value of a gauge of another feature. None: it has no value, or the program lacks that feature."""
+        gauge = self._of_features.get(name)
+        return gauge.value if isinstance(gauge, Gauge) and gauge.has_value else None
+
     def get_counter(self, name: str) -> Counter:
         """Return the counter or sample of the series `name`, which has no labels."""
         ((_, instrument),) = self._get_series(name).children()
@@ -156,6 +193,21 @@ class Metrics:
         return next(series for series in self._series if series.name == name)
 
     # --- Declarations ------------------------------------------------------------------------------------------------
+
+    def _declare(self, declaration: Declaration) -> Instrument:
+        """Return the instrument of a feature's series, and add the series if it is new."""
+        name, kind, text, initial = declaration
+        if name not in self._of_features:
+            declare: Mapping[str, Callable[[str, str], Instrument]] = {
+                "counter": self._counter,
+                "duration": self._sample,
+                "gauge": self._gauge,
+                "leader_gauge": self._leader_gauge,
+            }
+            instrument = self._of_features[name] = declare[kind](name, text)
+            if initial is not None and isinstance(instrument, Gauge):
+                instrument.set(initial)
+        return self._of_features[name]
 
     def _declare_raft(self) -> None:
         self.raft_leader_elections = Counter()
@@ -290,7 +342,6 @@ class Metrics:
         self.state_kv_entries = self._gauge("state.kv_entries", "Keys in the KV store")
 
     def _declare_agent(self, version: str) -> None:
-        self.external_checks_running = self._gauge("external_checks.running", "Checks of external nodes that this agent runs")
         self.acl_blocked_service_registration = self._acl_blocked("service", "registration")
         self.acl_blocked_service_deregistration = self._acl_blocked("service", "deregistration")
         self.acl_blocked_check_registration = self._acl_blocked("check", "registration")
@@ -304,40 +355,6 @@ class Metrics:
         """For the same keys, functions that return what the operator must do now, if anything."""
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
-        self.mesh_root_expiry = self._gauge("mesh.active-root-ca.expiry", "Seconds until the active root expires")
-        self.mesh_signer_expiry = self._gauge("mesh.active-signing-ca.expiry", "Seconds until the signing certificate expires")
-        self.mesh_leaf_expiry = self._gauge("mesh.leaf.expiry", "Seconds until the first certificate of a service expires")
-        self.mesh_leaf_overdue = self._gauge("mesh.leaf.overdue_seconds", "Longest time since the renewal of a leaf became due")
-        self.mesh_leaf_expiry.set(0)
-        self.mesh_leaf_overdue.set(0)
-        self.mesh_intermediate_overdue = self._gauge(
-            "mesh.intermediate.overdue_seconds", "Time since the renewal of the intermediate became due"
-        )
-        self.backup_last_saved = self._gauge("backup.last_saved", "Unix time of the newest backup")
-        self.backup_size_bytes = self._gauge("backup.size_bytes", "Size of the newest backup")
-        self.backup_overdue_seconds = self._gauge("backup.overdue_seconds", "Time since the next backup became due")
-        self.backup_consecutive_failures = self._gauge("backup.consecutive_failures", "Failed backups since the last success")
-        self.ranges_count = self._leader_gauge("ranges.count", "Ranges of the KV store")
-        self.ranges_unhealthy = self._leader_gauge(
-            "ranges.unhealthy", "Ranges without a leader, or with a replica that is not healthy"
-        )
-        self.ranges_without_leader = self._leader_gauge("ranges.without_leader", "Ranges whose keys are unavailable")
-        self.ranges_failure_tolerance = self._leader_gauge("ranges.failure_tolerance", "Replicas that the weakest range may lose")
-        self.ranges_size_bytes = self._leader_gauge("ranges.size_bytes", "Size of the keys and values in all ranges")
-        self.ranges_max_size_usage = self._leader_gauge(
-            "ranges.max_size_usage", "Highest share of its size limit that a prefix uses"
-        )
-        totals = self.ranges_count, self.ranges_size_bytes
-        for gauge in (*totals, self.ranges_unhealthy, self.ranges_without_leader, self.ranges_max_size_usage):
-            gauge.set(0)
-        self.sql_connections = self._gauge("sql.connections", "Clients that are logged in to the SQL port")
-        self.sql_request = self._sample("sql.request", "Time to process the statements that a client sent together")
-        self.sql_restarts = self._counter("sql.restarts", "Unexpected ends of the SQL process")
-        self.ranges_process_restarts = self._counter("ranges.process.restarts", "Unexpected ends of range processes")
-        self.history_stopped = self._gauge("history.stopped", "1 while the history cannot record")
-        self.history_stopped.set(0)
-        self.history_size_bytes = self._gauge("history.size_bytes", "Size of the history")
-        self.history_gaps = self._counter("history.gaps", "Gaps in the history, apart from those by its limits")
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.config.options import History
+from discovery.features.history import STOPPED
 from discovery.features.history import records as r
 from discovery.features.history.recording import recorder
 from discovery.features.history.recording.limits import check_free_space
@@ -202,7 +203,7 @@ async def test_file_of_a_newer_release_is_refused(file: File) -> None:
 async def test_damage_that_sqlite_does_not_notice_stops_the_history(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     file.connection.execute("DELETE FROM meta")
     store, metrics, has_stopped = HistoryStore(file.path), Mock(), asyncio.Event()
-    metrics.history_stopped.set = lambda _: has_stopped.set()
+    metrics.gauge = lambda metric: Mock(set=lambda _: has_stopped.set()) if metric is STOPPED else Mock()
     monkeypatch.setattr(recorder, "report_failure", Mock())
     async with asyncio.TaskGroup() as group:
         task = group.create_task(recorder.Recorder(store, Mock(), History(retention=1), metrics).run())

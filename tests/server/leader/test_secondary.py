@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALIDATE
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
@@ -62,20 +63,20 @@ def read(node: Node, kind: str) -> dict[str, Any]:
 async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link.error, metrics = None, link.secondary.metrics
     before = active(await read_roots(link.secondary))
-    assert metrics.mesh_root_expiry.value > metrics.mesh_signer_expiry.value > metrics.mesh_intermediate_overdue.value == 0
+    assert metrics.gauge(ROOT_EXPIRY).value > metrics.gauge(SIGNER_EXPIRY).value > metrics.gauge(INTERMEDIATE_OVERDUE).value == 0
     link.error, days, clock = NoPathToDatacenter(), 183, time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: clock() + days * DAY * 10**9)
     monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
-    assert metrics.mesh_intermediate_overdue.value > 0
+    assert metrics.gauge(INTERMEDIATE_OVERDUE).value > 0
     link.error = None
-    await wait_until(lambda: metrics.mesh_intermediate_overdue.value == 0, "the renewal after half of the lifetime")
+    await wait_until(lambda: metrics.gauge(INTERMEDIATE_OVERDUE).value == 0, "the renewal after half of the lifetime")
     assert active(await read_roots(link.secondary)).signing_key_id != before.signing_key_id
 
     link.error, days = NoPathToDatacenter(), 600
     with pytest.raises(RequestFailed, match="the certificate of the authority expired"):
         await sign(link.secondary)
     link.error = None
-    await wait_until(lambda: metrics.mesh_signer_expiry.value > 0, "the renewal after the expiry")
+    await wait_until(lambda: metrics.gauge(SIGNER_EXPIRY).value > 0, "the renewal after the expiry")
     assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, time.time_ns())
 
 

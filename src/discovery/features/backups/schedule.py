@@ -17,6 +17,7 @@ from discovery.model.requests import QueryMeta
 from discovery.storage.archive_file import ArchiveFile
 from discovery.telemetry import Metrics, fields
 
+from . import CONSECUTIVE_FAILURES, LAST_SAVED, OVERDUE_SECONDS, SIZE_BYTES
 from .directory import BackupDirectory, BackupFile
 
 _log = logging.getLogger(__name__)
@@ -57,8 +58,8 @@ class BackupSchedule:
         self._is_current = is_current
         self._save = save
         self._due_at = time.monotonic()
-        metrics.backup_overdue_seconds.read = lambda: max(0.0, time.monotonic() - self._due_at)
-        metrics.backup_consecutive_failures.set(0)
+        metrics.gauge(OVERDUE_SECONDS).read = lambda: max(0.0, time.monotonic() - self._due_at)
+        metrics.gauge(CONSECUTIVE_FAILURES).set(0)
 
     async def run(self) -> None:
         """Make backups until cancelled."""
@@ -95,7 +96,7 @@ class BackupSchedule:
         self._record(file, age_seconds=0.0)
         _log.info("backup saved and verified", extra=fields(file=file.path, bytes=file.size_bytes))
         if all([await self._delete_old(file), await self._run_command(file)]):
-            self._metrics.backup_consecutive_failures.set(0)
+            self._metrics.gauge(CONSECUTIVE_FAILURES).set(0)
         else:
             self._count_failure()
 
@@ -138,9 +139,9 @@ class BackupSchedule:
 
     def _record(self, file: BackupFile, *, age_seconds: float) -> None:
         self._due_at = time.monotonic() - age_seconds + self._options.interval
-        self._metrics.backup_last_saved.set(file.saved_at)
-        self._metrics.backup_size_bytes.set(file.size_bytes)
+        self._metrics.gauge(LAST_SAVED).set(file.saved_at)
+        self._metrics.gauge(SIZE_BYTES).set(file.size_bytes)
 
     def _count_failure(self) -> None:
-        failures = self._metrics.backup_consecutive_failures
+        failures = self._metrics.gauge(CONSECUTIVE_FAILURES)
         failures.set(failures.value + 1)

@@ -38,6 +38,7 @@ from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running
 from discovery.telemetry import fields
 
+from . import RUNNING_CHECKS
 from .assignment import CheckKey, choose_agent, find_agents
 from .ping import PingProbe
 
@@ -215,7 +216,7 @@ class ExternalMonitor:
         self._running: dict[CheckKey, RunningCheck] = {}
         self._has_esm = False
         self._warned_at: dict[str, float] = {}
-        agent.metrics.external_checks_running.read = lambda: float(len(self._running))
+        agent.metrics.gauge(RUNNING_CHECKS).read = lambda: float(len(self._running))
 
     async def run(self) -> None:
         """Run until the task is cancelled."""

@@ -3,13 +3,17 @@
 from typing import Final
 
 from discovery.model.capabilities import Capability
-from discovery.model.feature import Feature, KeyRead
+from discovery.model.feature import Feature, KeyRead, Metric
 
 from . import records, schema
 
 _KEY_FEEDS: Final = (records.HISTORY_KEY_CHANGES, records.SERVER_KEY_CHANGES)
 _KEY_LISTS: Final = (records.HISTORY_KEY_VALUES, records.SERVER_KEY_VALUES)
 _METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ)
+
+STOPPED: Final = Metric("history.stopped", "gauge", "1 while the history cannot record", initial=0)
+SIZE_BYTES: Final = Metric("history.size_bytes", "gauge", "Size of the history")
+GAPS: Final = Metric("history.gaps", "counter", "Gaps in the history, apart from those by its limits")
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -27,4 +31,5 @@ FEATURE: Final = Feature(
         *(KeyRead(method, records.get_page_start) for method in _KEY_LISTS),
     ),
     capabilities=(Capability("history", methods=_METHODS, disposable=True),),
+    metrics=(STOPPED, SIZE_BYTES, GAPS),
 )

@@ -2,9 +2,19 @@
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, Metric
 
 from . import schema
+
+ROOT_EXPIRY: Final = Metric("mesh.active-root-ca.expiry", "gauge", "Seconds until the active root expires")
+SIGNER_EXPIRY: Final = Metric("mesh.active-signing-ca.expiry", "gauge", "Seconds until the signing certificate expires")
+LEAF_EXPIRY: Final = Metric("mesh.leaf.expiry", "gauge", "Seconds until the first certificate of a service expires", initial=0)
+LEAF_OVERDUE: Final = Metric(
+    "mesh.leaf.overdue_seconds", "gauge", "Longest time since the renewal of a leaf became due", initial=0
+)
+INTERMEDIATE_OVERDUE: Final = Metric(
+    "mesh.intermediate.overdue_seconds", "gauge", "Time since the renewal of the intermediate became due"
+)
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -56,4 +66,5 @@ FEATURE: Final = Feature(
         schema.ENTRY_EDITING,
         schema.ENTRY_REPLICATION,
     ),
+    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE),
 )

@@ -21,6 +21,7 @@ from discovery.model.requests import DCSpecificRequest
 from discovery.tasks import cancel_task, keep_running, load_module, report_failure, start_task
 from discovery.telemetry import fields
 
+from . import LEAF_EXPIRY, LEAF_OVERDUE
 from .ca.identity import service_uri
 from .ca.renewal import ROTATION_SECONDS, choose_renewal_time
 from .schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
@@ -185,8 +186,8 @@ class LeafCertificates:
 def create_leaf_certificates(api: ApiServices) -> LeafCertificates:
     """Create the certificates of an agent. Pass this function to `ApiServices.share`."""
     leaves = LeafCertificates(api.delegate, api.cache, api.agent.datacenter, random.Random())
-    api.metrics.mesh_leaf_expiry.read = leaves.seconds_left
-    api.metrics.mesh_leaf_overdue.read = leaves.seconds_overdue
+    api.metrics.gauge(LEAF_EXPIRY).read = leaves.seconds_left
+    api.metrics.gauge(LEAF_OVERDUE).read = leaves.seconds_overdue
     return leaves
 
 

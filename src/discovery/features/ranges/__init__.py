@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from discovery.model.capabilities import Capability
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, Metric
 from discovery.model.methods import Method
 
 from . import schema
@@ -23,6 +23,18 @@ RANGES: Final = Capability(
     schema.CAPABILITY_NAME, commands=_COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
 )
 
+RANGE_COUNT: Final = Metric("ranges.count", "leader_gauge", "Ranges of the KV store", initial=0)
+UNHEALTHY: Final = Metric(
+    "ranges.unhealthy", "leader_gauge", "Ranges without a leader, or with a replica that is not healthy", initial=0
+)
+WITHOUT_LEADER: Final = Metric("ranges.without_leader", "leader_gauge", "Ranges whose keys are unavailable", initial=0)
+FAILURE_TOLERANCE: Final = Metric("ranges.failure_tolerance", "leader_gauge", "Replicas that the weakest range may lose")
+SIZE_BYTES: Final = Metric("ranges.size_bytes", "leader_gauge", "Size of the keys and values in all ranges", initial=0)
+MAX_SIZE_USAGE: Final = Metric(
+    "ranges.max_size_usage", "leader_gauge", "Highest share of its size limit that a prefix uses", initial=0
+)
+PROCESS_RESTARTS: Final = Metric("ranges.process.restarts", "counter", "Unexpected ends of range processes")
+
 FEATURE: Final = Feature(
     package=__name__,
     commands=_COMMANDS,
@@ -35,4 +47,5 @@ FEATURE: Final = Feature(
     paths=("/v1/operator/range/",),
     cli={"range": "Moves prefixes of the KV store into Raft groups of their own"},
     client_tag=routing_schema.CLIENT_TAG,
+    metrics=(RANGE_COUNT, UNHEALTHY, WITHOUT_LEADER, FAILURE_TOLERANCE, SIZE_BYTES, MAX_SIZE_USAGE, PROCESS_RESTARTS),
 )

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
+from . import FAILURE_TOLERANCE, MAX_SIZE_USAGE, RANGE_COUNT, SIZE_BYTES, UNHEALTHY, WITHOUT_LEADER
 from .schema.control import RangeList
 
 
@@ -15,14 +16,14 @@ def install(metrics: Metrics, main: StateStore, read_status: Callable[[], RangeL
         return lambda: None if (status := read_status()) is None else compute(status)
 
     metrics.state_kv_entries.read = lambda: main.usage().keys + sum(each.keys for each in (read_status() or RangeList()).ranges)
-    metrics.ranges_count.read = reading(lambda status: len(status.ranges))
-    metrics.ranges_unhealthy.read = reading(lambda status: sum(not each.healthy for each in status.ranges))
-    metrics.ranges_without_leader.read = reading(lambda status: sum(not each.leader for each in status.ranges))
-    metrics.ranges_failure_tolerance.read = reading(
+    metrics.gauge(RANGE_COUNT).read = reading(lambda status: len(status.ranges))
+    metrics.gauge(UNHEALTHY).read = reading(lambda status: sum(not each.healthy for each in status.ranges))
+    metrics.gauge(WITHOUT_LEADER).read = reading(lambda status: sum(not each.leader for each in status.ranges))
+    metrics.gauge(FAILURE_TOLERANCE).read = reading(
         lambda status: min((each.failure_tolerance for each in status.ranges), default=None)
     )
-    metrics.ranges_size_bytes.read = reading(lambda status: sum(each.size for each in status.ranges))
-    metrics.ranges_max_size_usage.read = reading(_find_highest_usage)
+    metrics.gauge(SIZE_BYTES).read = reading(lambda status: sum(each.size for each in status.ranges))
+    metrics.gauge(MAX_SIZE_USAGE).read = reading(_find_highest_usage)
 
 
 def _find_highest_usage(status: RangeList) -> float:

@@ -2,7 +2,11 @@
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, Metric
+
+CONNECTIONS: Final = Metric("sql.connections", "gauge", "Clients that are logged in to the SQL port")
+REQUEST_DURATION: Final = Metric("sql.request", "duration", "Time to process the statements that a client sent together")
+RESTARTS: Final = Metric("sql.restarts", "counter", "Unexpected ends of the SQL process")
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -10,4 +14,5 @@ FEATURE: Final = Feature(
     extra="sql",
     keys=("ports.sql", "sql.", "tls.sql.", "addresses.sql"),
     cli={"sql": "Queries the catalog, keys, sessions, members and history with SQL"},
+    metrics=(CONNECTIONS, REQUEST_DURATION, RESTARTS),
 )

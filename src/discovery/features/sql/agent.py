@@ -20,6 +20,7 @@ from discovery.model.identifiers import expand_wildcard, join_host_port
 from discovery.telemetry import fields
 from discovery.transport.tls import PortableTls, TlsOptions
 
+from . import CONNECTIONS, REQUEST_DURATION, RESTARTS
 from .control import Connections, Executed, Login, Settings, ToAgent, Unwatch
 from .token_watcher import TokenWatcher
 
@@ -45,7 +46,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         receiver, sender = map(sockets.enter_context, private_http.create_pair())
         supervisor = Supervisor("sql", f"{__package__}.process", [sender, *listeners], _ProcessLink(agent).serve, _VARIABLES)
         agent.start_task(partial(private_http.accept_connections, receiver, agent.http.serve_connection))
-        agent.start_task(partial(supervisor.run, agent.metrics.sql_restarts))
+        agent.start_task(partial(supervisor.run, agent.metrics.counter(RESTARTS)))
         yield
 
 
@@ -98,12 +99,12 @@ class _ProcessLink:
                     case Unwatch():
                         tokens.unwatch(message.token)
                     case Connections():
-                        metrics.sql_connections.set(message.count)
+                        metrics.gauge(CONNECTIONS).set(message.count)
                     case Executed():
-                        metrics.sql_request.observe(message.seconds)
+                        metrics.sample(REQUEST_DURATION).observe(message.seconds)
                         _log_request(message)
         finally:
-            metrics.sql_connections.set(0)
+            metrics.gauge(CONNECTIONS).set(0)
             await tokens.close()
 
 

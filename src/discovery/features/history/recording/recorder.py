@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.acl.identity import is_refusal
 from discovery.config.options import History
+from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import DiscoveryError, NewerFormat
@@ -103,7 +104,7 @@ class Recorder:
         while True:
             jobs = [await self._jobs.get(), *(self._jobs.get_nowait() for _ in range(self._jobs.qsize()))]
             self._waiting_bytes = 0
-            self._metrics.history_size_bytes.set(await self._store.run(partial(self._run_jobs, writer, jobs)))
+            self._metrics.gauge(SIZE_BYTES).set(await self._store.run(partial(self._run_jobs, writer, jobs)))
             self._report_success()
             self._report_gaps(writer)
             for _ in jobs:
@@ -124,14 +125,14 @@ class Recorder:
         if self._failures:
             _log.info("history continues")
             self._failures, self._store.open_gap = 0, None
-            self._metrics.history_stopped.set(0)
+            self._metrics.gauge(STOPPED).set(0)
 
     def _report_gaps(self, writer: Writer) -> None:
         gaps, writer.new_gaps = writer.new_gaps, []
         for gap in gaps:
             since = datetime.fromtimestamp(gap.start_time / SECOND, UTC).isoformat(timespec="seconds")
             _log.info("history has a gap", extra=fields(reason=gap.reason.value, since=since, tables=",".join(gap.tables)))
-            self._metrics.history_gaps.inc()
+            self._metrics.counter(GAPS).inc()
 
     def _report_failure(self, error: BaseException) -> None:
         reason, previous = _find_reason(error), self._store.open_gap
@@ -143,7 +144,7 @@ class Recorder:
             self._interruption = reason
         self._failures += 1
         self._store.open_gap = Gap(start_time=self._recorded_until, end_time=read_clock(), reason=reason, tables=TABLES)
-        self._metrics.history_stopped.set(1)
+        self._metrics.gauge(STOPPED).set(1)
 
 
 def _find_reason(error: BaseException) -> Reason:

@@ -4,6 +4,7 @@ import time
 from importlib import import_module
 
 from discovery.config.options import Options
+from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
@@ -51,11 +52,11 @@ def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
 
 def _report_expiry(metrics: Metrics, store: StateStore) -> None:
     """Connect the gauges. They read the store, so they also work if renewal has stopped."""
-    metrics.mesh_root_expiry.read = lambda: _seconds_left(
+    metrics.gauge(ROOT_EXPIRY).read = lambda: _seconds_left(
         find_signer(to_public(store.feature(MeshState).connect_ca.roots().value))
     )
-    metrics.mesh_signer_expiry.read = lambda: _seconds_left(find_signer(store.feature(MeshState).connect_ca.roots().value))
-    metrics.mesh_intermediate_overdue.read = lambda: _seconds_overdue(
+    metrics.gauge(SIGNER_EXPIRY).read = lambda: _seconds_left(find_signer(store.feature(MeshState).connect_ca.roots().value))
+    metrics.gauge(INTERMEDIATE_OVERDUE).read = lambda: _seconds_overdue(
         find_signer(store.feature(MeshState).connect_ca.roots().value)
     )
 

@@ -9,6 +9,7 @@ from typing import Final
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.supervisor import Supervisor
+from discovery.features.ranges import PROCESS_RESTARTS
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, cancel_task
@@ -44,7 +45,7 @@ class RangeProcess:
         self._create_sockets()
         supervisor = Supervisor(f"ranges-{self._number}", str(__package__), self._inherited, self._serve)
         try:
-            await supervisor.run(self._server.metrics.ranges_process_restarts)
+            await supervisor.run(self._server.metrics.counter(PROCESS_RESTARTS))
         finally:
             self._sender.close()
             self._inherited[0].close()

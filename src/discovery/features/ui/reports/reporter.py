@@ -89,18 +89,19 @@ def _list_certificates(metrics: Metrics) -> Iterator[CertificateState]:
         yield CertificateState(
             file=file, subject=subject, days_left=gauge.value, action=metrics.certificate_actions[file, subject]()
         )
-    if seconds_left := metrics.mesh_root_expiry.value:
+    if seconds_left := metrics.read_gauge("mesh.active-root-ca.expiry"):
         days_left = seconds_left / _DAY_SECONDS
         action = "rotate the root in the primary datacenter" if days_left < _MESH_ROOT_WARNING_DAYS else ""
         yield CertificateState(subject="Root of the mesh", days_left=days_left, action=action)
 
 
 def _read_backup(metrics: Metrics) -> BackupState | None:
-    if not metrics.backup_overdue_seconds.has_value:
+    overdue_seconds = metrics.read_gauge("backup.overdue_seconds")
+    if overdue_seconds is None:
         return None
     return BackupState(
-        saved_at=metrics.backup_last_saved.value,
-        size_bytes=int(metrics.backup_size_bytes.value),
-        overdue_seconds=metrics.backup_overdue_seconds.value,
-        failures=int(metrics.backup_consecutive_failures.value),
+        saved_at=metrics.read_gauge("backup.last_saved") or 0.0,
+        size_bytes=int(metrics.read_gauge("backup.size_bytes") or 0),
+        overdue_seconds=overdue_seconds,
+        failures=int(metrics.read_gauge("backup.consecutive_failures") or 0),
     )
