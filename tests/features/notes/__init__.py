@@ -14,4 +14,5 @@ FEATURE: Final = Feature(
     sections={200: ("notes", Note)},
     capabilities=(Capability("notes", (NoteChange,), (NOTE_GET, NOTE_SET), ("notes",), disposable=True),),
     paths=("/v1/notes/",),
+    cli={"note": "Shows or sets the note of a node"},
 )
