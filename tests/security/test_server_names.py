@@ -44,7 +44,7 @@ class Port:
 
     def read(self) -> Contexts:
         unused = read_contexts(TlsOptions())
-        return Contexts(read_contexts(self.options), unused, unused, None, None, CheckContexts(), {})
+        return Contexts(read_contexts(self.options), unused, unused, {}, None, CheckContexts(), {})
 
     def trust(self, *authorities: Authority) -> None:
         self.certificates.trust("".join(Path(each.file).read_text() for each in authorities))
