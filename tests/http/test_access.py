@@ -16,6 +16,7 @@ from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import RemoteError
 from discovery.model.records import HealthCheck
 from discovery.model.requests import ChangesReply, IndexedConfigEntries
+from tests.features.cases import collect_lines
 from tests.http.conftest import ROUTES, ApiHarness, encode_request
 from tests.http.fakes import META
 from tests.http.identities import FakeIdentities
@@ -68,7 +69,7 @@ def test_routes_have_the_listed_rules() -> None:
     lines = sorted(
         f"{route.path}{route.suffix and '*'}{route.suffix} {','.join(route.methods)} {names[route.rule]}" for route in ROUTES
     )
-    assert lines == Path(__file__).with_name("routes.txt").read_text().splitlines()
+    assert lines == collect_lines(Path(__file__).with_name("routes.txt"))
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.rule is not server_decides], ids=lambda route: route.path)

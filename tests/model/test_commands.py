@@ -10,6 +10,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.duration import Duration
+from tests.features.cases import collect_cases
 from tests.schema import SCHEMA, decode_block
 from tests.state.commands import commands
 
@@ -50,16 +51,12 @@ def test_decode_restores_untyped_values_and_durations() -> None:
 
 def test_command_tags_never_change() -> None:
     tags = {kind.__name__: kind.__struct_config__.tag for kind in SCHEMA.commands.values()}
-    assert tags == {
-        "Skipped": 0,
-        "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6, "ConfigEntryChange": 7,
-        "IntentionChange": 8, "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12,
-        "RegisterMany": 13, "AclSet": 14, "AclDelete": 15, "AclBootstrap": 16, "CaChange": 17, "CaSerial": 18,
-        "Etcd": 19, "VaultCaChange": 20, "AgentCommandChange": 130, "ReplicationStart": 131,
-        "SetTable": 60, "Publish": 61, "Begin": 62, "Load": 63, "Freeze": 64, "Abort": 65,
-        "Release": 66, "Own": 67, "Drop": 68, "RaiseIndex": 69, "DeletePart": 70, "WithSessions": 71,
-        "EndSession": 72, "SetMaxSize": 73, "Retire": 74, "RemoveRetired": 75, "Reconcile": 76,
+    core = {
+        "Skipped": 0, "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6,
+        "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12, "RegisterMany": 13, "AclSet": 14,
+        "AclDelete": 15, "AclBootstrap": 16,
     }  # fmt: skip
+    assert sorted(tags.items()) == sorted([*core.items(), *collect_cases("COMMAND_TAGS")])
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\x91\x63", b"\x91\x92\x01\x05", b"\x90\x90", b"\x80"])

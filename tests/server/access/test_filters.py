@@ -19,12 +19,12 @@ from discovery.features.ui import schema as ui
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.gateway_services import Named
 from discovery.model.methods import Method
 from discovery.model.records import SERF_CHECK_ID, DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService, Session
 from discovery.server.subscriptions.topics import Format
+from tests.features.cases import CLUSTER_ID, Filter, collect_cases
 
-from .test_methods import CASES, CLUSTER_ID, COORDINATE, Server, load_rules
+from .test_methods import CASES, COORDINATE, Server, load_rules
 from .tokens import start_protected_cluster
 
 NODES, SERVICES, KEYS, QUERIES = ([f"{kind}-{letter}" for letter in "abc"] for kind in ("node", "service", "key", "query"))
@@ -34,19 +34,6 @@ NAMES: Final = {"node": NODES, "session": NODES, "service": SERVICES, "intention
 
 Texts = set[tuple[tuple[str, ...], str]]
 """Texts of a message that contain a name, each with the fields that lead to it."""
-
-
-class Filter(msgspec.Struct, frozen=True):
-    """Request whose reply depends on read access to `resources`.
-
-    `reveals`: resources whose names the reply contains without read access. `is_reported`: it says that something is missing.
-    """
-
-    method: Method[Any, Any]
-    request: Any
-    resources: tuple[str, ...]
-    reveals: tuple[str, ...] = ()
-    is_reported: bool = True
 
 
 def _list_transactions(method: Method[Any, Any], *, is_reported: bool) -> Iterator[Filter]:
@@ -70,8 +57,7 @@ ALL: Final = r.DCSpecificRequest()
 ONE_NODE: Final = r.NodeSpecificRequest(node="node-b")
 ONE_SERVICE: Final = r.ServiceSpecificRequest(service_name="service-b")
 ONE_QUERY: Final = r.PreparedQueryExecuteRequest(query_id_or_name="{query-b for service-b}")
-UPSTREAMS: Final = [mesh.UpstreamName(service_name=Named(name)) for name in SERVICES]
-FILTERS: Final = (
+FILTERS: Final[tuple[Filter, ...]] = (
     Filter(methods.CATALOG_LIST_NODES, ALL, ("node",)),
     Filter(methods.CATALOG_LIST_SERVICES, ALL, ("service",)),
     Filter(methods.CATALOG_SERVICE_NODES, ONE_SERVICE, CATALOG),
@@ -107,32 +93,7 @@ FILTERS: Final = (
         CATALOG,
     ),
     Filter(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="service-b"), ("service",)),
-    Filter(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service",)),
-    Filter(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-intentions"), ("intention",)),
-    Filter(mesh.CONFIG_ENTRY_NAMES, r.ConfigEntryQuery(), ("service", "intention")),
-    Filter(
-        mesh.CONFIG_ENTRY_RESOLVE,
-        mesh.ServiceConfigRequest(name="other", upstream_service_names=UPSTREAMS),
-        ("service",),
-        is_reported=False,
-    ),
-    Filter(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="service-b"), ("service",)),
-    Filter(mesh.CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
-    Filter(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="other"), ("service",), is_reported=False),
-    Filter(mesh.INTENTION_LIST, ALL, ("intention",)),
-    Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{other to service-b}"), ("intention",)),
-    Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{service-b to other}"), ("intention",)),
-    Filter(
-        mesh.INTENTION_MATCH,
-        mesh.IntentionQueryRequest(match=mesh.IntentionQueryMatch("destination", [mesh.IntentionMatchEntry(name="service-b")])),
-        ("intention",),
-    ),
-    Filter(ui.INTERNAL_SERVICE_HEALTH, ui.HealthRowsRequest(), ("service",), is_reported=False),
-    Filter(ui.INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node",), is_reported=False),
-    Filter(ui.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), (*CATALOG, "key"), is_reported=False),
-    Filter(ui.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(fold_below=""), (*CATALOG, "key"), is_reported=False),
-    Filter(ui.KVS_LOCKS, r.QueryOptions(), ("key",), is_reported=False),
-    Filter(ui.KVS_SEARCH, ui.KeySearchRequest(text="value"), ("key",), is_reported=False),
+    *collect_cases("FILTERS"),
 )
 
 

@@ -12,58 +12,10 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.permissions import Access
-from discovery.features.agent_commands.schema import (
-    AGENT_COMMAND_REPORT,
-    AGENT_COMMAND_SEND,
-    AGENT_COMMAND_TAKE,
-    AgentCommand,
-    ReportRequest,
-    SendRequest,
-    TakeRequest,
-)
-from discovery.features.etcd import schema as etcd
-from discovery.features.history import records as history
-from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.schema import (
-    CATALOG_GATEWAY_SERVICES,
     CONFIG_ENTRY_APPLY,
-    CONFIG_ENTRY_LIST,
-    CONFIG_ENTRY_NAMES,
-    CONFIG_ENTRY_RESOLVE,
-    CONFIG_ENTRY_VALIDATE,
-    CONNECT_CA_CONFIGURATION_GET,
-    CONNECT_CA_CONFIGURATION_SET,
-    CONNECT_CA_SIGN_INTERMEDIATE,
-    DISCOVERY_CHAIN_GET,
     INTENTION_APPLY,
-    INTENTION_CHECK,
-    INTENTION_GET,
-    INTENTION_LIST,
-    INTENTION_MATCH,
-    INTERNAL_MESH_CONFIGURATION,
-    INTERNAL_TOPOLOGY,
-    CaConfiguration,
-    CaConfigurationRequest,
-    CaSignRequest,
-    DiscoveryChainRequest,
-    Intention,
-    IntentionMatchEntry,
-    IntentionQueryCheck,
-    IntentionQueryMatch,
-    IntentionQueryRequest,
     IntentionRequest,
-    ServiceConfigRequest,
-    TopologyRequest,
-)
-from discovery.features.ranges.schema import control as ranges
-from discovery.features.ranges.schema.routing import ROUTES, RoutesRequest
-from discovery.features.ui import schema as ui
-from discovery.features.ui.schema import (
-    INTERNAL_NODE_HEALTH,
-    INTERNAL_RECENT_CHANGES,
-    INTERNAL_SERVICE_HEALTH,
-    KVS_LOCKS,
-    KVS_SEARCH,
 )
 from discovery.model import methods
 from discovery.model import requests as r
@@ -81,6 +33,8 @@ from discovery.model.records import (
 )
 from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
+from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases, collect_lines
+from tests.features.mesh.cases import INTENTION
 from tests.schema import METHODS, SCHEMA
 from tests.server.rig import Node, start_cluster
 
@@ -88,26 +42,12 @@ from .tokens import ROOT, Tokens, start_protected_cluster
 
 COORDINATE: Final = Coordinate(vec=[0.0] * 8, error=1.5)
 QUERY: Final = PreparedQuery(name="q", service=QueryService(service="web"), token=ROOT)
-INTENTION: Final = Intention(source_name="web", destination_name="db", action="allow")
 CHECK: Final = HealthCheck(check_id="c", status="passing", service_id="w")
 
 
-class Case(msgspec.Struct, frozen=True):
-    """Request that needs `permissions`. Without them, it is refused or, with `field`, this field of the reply is empty.
-
-    `{session}` and similar texts in the request stand for the ids of the objects that the test creates.
-    """
-
-    method: Method[Any, Any]
-    request: Any
-    permissions: tuple[str, ...] = ()
-    field: str = ""
-
-
-CLUSTER_ID: Final = "11111111-2222-3333-4444-555555555555"
-INTERMEDIATE_REQUEST: Final = create_intermediate_request(create_key("ec", 256), f"{CLUSTER_ID}.consul")
-INSTANCE: Final = ("node:read:n1", "service:read:web")
-CASES: Final = (
+CASES: Final[tuple[Case, ...]] = (
+    # The last cases of the core remove the objects.
+    *collect_cases("ACCESS_CASES"),
     Case(methods.CATALOG_LIST_NODES, r.DCSpecificRequest(), ("node:read:n1",), "nodes"),
     Case(methods.CATALOG_LIST_SERVICES, r.DCSpecificRequest(), ("service:read:web",), "services"),
     Case(methods.CATALOG_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), INSTANCE, "service_nodes"),
@@ -121,42 +61,9 @@ CASES: Final = (
     Case(methods.INTERNAL_NODE_DUMP, r.DCSpecificRequest(), ("node:read:n1",), "dump"),
     Case(methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(), INSTANCE, "nodes"),
     Case(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(), INSTANCE, "services"),
-    Case(INTERNAL_SERVICE_HEALTH, ui.HealthRowsRequest(), INSTANCE, "rows"),
-    Case(INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
-    Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
-    Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
-    Case(history.HISTORY_CATALOG_CHANGES, history.CatalogChangesRequest(max_query_time=1), ("node:read:*", "service:read:*")),
-    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), ("key:read:k/*",)),
-    Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), ("key:read:k/*",)),
-    Case(etcd.ETCD_LIST_KEYS, etcd.KeyListRequest(), ("acl:write",)),
-    Case(etcd.ETCD_READ_KEY, etcd.KeyRequest(key="k"), ("acl:write",)),
-    Case(etcd.ETCD_LIST_LEASES, etcd.LeaseListRequest(), ("acl:write",)),
-    Case(ui.INTERNAL_SERVER_REPORTS, ui.ServerReportsRequest(), ("operator:read",)),
-    Case(KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
-    Case(KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),
-    Case(INTERNAL_MESH_CONFIGURATION, r.DCSpecificRequest(), ("operator:write",)),
-    Case(CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=INTERMEDIATE_REQUEST), ("operator:write",)),
-    Case(CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
-    Case(
-        CONNECT_CA_CONFIGURATION_SET,
-        CaConfigurationRequest(config=CaConfiguration(provider="consul", config={})),
-        ("operator:write",),
-    ),
     Case(methods.INTERNAL_ACCESS_DECISIONS, AccessDecisionsRequest(), ("acl:read",)),
     Case(methods.INTERNAL_TOKEN_USE, TokenUseRequest(), ("acl:read",)),
-    Case(AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
-    Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
-    Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
-    Case(ranges.RANGE_LIST, r.DCSpecificRequest(), ("operator:read",)),
-    Case(ranges.RANGE_CREATE, ranges.CreateRequest(prefix="none"), ("operator:write",)),
-    Case(ranges.RANGE_UPDATE, ranges.UpdateRequest(prefix="none/"), ("operator:write",)),
-    Case(ranges.RANGE_DELETE, ranges.DeleteRequest(prefix="none/"), ("operator:write",)),
-    Case(ranges.RANGE_SPLIT, ranges.SplitRequest(key="none/a/"), ("operator:write",)),
-    Case(ranges.RANGE_DRAIN, ranges.DrainRequest(server="none"), ("operator:write",)),
-    Case(ranges.RANGE_RECOVER, ranges.RecoverRequest(id=1), ("operator:write",)),
-    Case(AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
-    Case(AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
     Case(methods.INTERNAL_EVENT_FIRE, r.EventFireRequest(name="e"), ("event:write:e",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="list"), ("keyring:read",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="remove"), ("keyring:write",)),
@@ -185,7 +92,6 @@ CASES: Final = (
         ("key:read:k/1",),
         "results",
     ),
-    Case(ROUTES, RoutesRequest(node="n1"), ("node:write:n1",)),
     Case(methods.COORDINATE_UPDATE, r.CoordinateUpdateRequest(node="n1", coord=COORDINATE), ("node:write:n1",)),
     Case(methods.COORDINATE_LIST_NODES, r.DCSpecificRequest(), ("node:read:n1",), "coordinates"),
     Case(methods.COORDINATE_NODE, r.NodeSpecificRequest(node="n1"), ("node:read:n1",)),
@@ -206,36 +112,6 @@ CASES: Final = (
     ),
     Case(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=replace(QUERY, name="q3")), ("query:write:q3",)),
     Case(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="web"), ("service:read:web",)),
-    Case(CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service:read:web",), "entries"),
-    Case(CONFIG_ENTRY_NAMES, r.ConfigEntryQuery(name="web"), ("service:read:web",), "entries"),
-    Case(CONFIG_ENTRY_VALIDATE, r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="a"), ("service:write:a",)),
-    Case(CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="proxy-defaults", entry={}), ("operator:write",)),
-    Case(
-        CONFIG_ENTRY_APPLY,
-        r.ConfigEntryRequest(op="upsert", kind="service-resolver", name="a", entry={"Redirect": {"Service": "b"}}),
-        ("service:write:a", "service:read:b"),
-    ),
-    Case(CONFIG_ENTRY_RESOLVE, ServiceConfigRequest(name="web"), ("service:read:web",)),
-    Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
-    Case(INTERNAL_TOPOLOGY, TopologyRequest(name="web"), ("service:read:web",)),
-    Case(DISCOVERY_CHAIN_GET, DiscoveryChainRequest(name="web"), ("service:read:web",)),
-    Case(INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
-    Case(INTENTION_GET, IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),
-    Case(
-        INTENTION_MATCH,
-        IntentionQueryRequest(match=IntentionQueryMatch("destination", [IntentionMatchEntry(name="db")])),
-        ("intention:read:db",),
-    ),
-    Case(
-        INTENTION_CHECK,
-        IntentionQueryRequest(check=IntentionQueryCheck(source_name="web", destination_name="db")),
-        ("service:read:db",),
-    ),
-    Case(
-        INTENTION_APPLY,
-        IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", destination_name="db2")),
-        ("intention:write:db", "intention:write:db2"),
-    ),
     Case(methods.OPERATOR_RAFT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.INTERNAL_USAGE, r.QueryOptions(), ("operator:read",)),
@@ -378,8 +254,8 @@ def describe_rules(rules: dict[str, Rule]) -> list[str]:
 
 
 async def test_rules_are_the_listed_ones(server: Server) -> None:
-    """The file shows a reviewer the rules of all methods in one place."""
-    assert describe_rules(await load_rules(server)) == Path(__file__).with_name("rules.txt").read_text().splitlines()
+    """The files show a reviewer the rules of all methods."""
+    assert sorted(describe_rules(await load_rules(server))) == collect_lines(Path(__file__).with_name("rules.txt"))
 
 
 async def test_every_method_has_a_rule(server: Server) -> None:

@@ -1,0 +1,86 @@
+"""Cases of this feature for the tests of the whole program (`tests/features/cases.py`)."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.mesh import schema as mesh
+from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
+from discovery.model import requests as r
+from discovery.model.gateway_services import Named
+from tests.features.cases import CLUSTER_ID, Case, Filter
+
+INTENTION: Final = mesh.Intention(source_name="web", destination_name="db", action="allow")
+INTERMEDIATE_REQUEST: Final = create_intermediate_request(create_key("ec", 256), f"{CLUSTER_ID}.consul")
+UPSTREAMS: Final = [mesh.UpstreamName(service_name=Named(f"service-{letter}")) for letter in "abc"]
+
+ACCESS_CASES: Final = (
+    Case(mesh.INTERNAL_MESH_CONFIGURATION, r.DCSpecificRequest(), ("operator:write",)),
+    Case(mesh.CONNECT_CA_SIGN_INTERMEDIATE, mesh.CaSignRequest(csr=INTERMEDIATE_REQUEST), ("operator:write",)),
+    Case(mesh.CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
+    Case(
+        mesh.CONNECT_CA_CONFIGURATION_SET,
+        mesh.CaConfigurationRequest(config=mesh.CaConfiguration(provider="consul", config={})),
+        ("operator:write",),
+    ),
+    Case(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service:read:web",), "entries"),
+    Case(mesh.CONFIG_ENTRY_NAMES, r.ConfigEntryQuery(name="web"), ("service:read:web",), "entries"),
+    Case(mesh.CONFIG_ENTRY_VALIDATE, r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="a"), ("service:write:a",)),
+    Case(mesh.CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="proxy-defaults", entry={}), ("operator:write",)),
+    Case(
+        mesh.CONFIG_ENTRY_APPLY,
+        r.ConfigEntryRequest(op="upsert", kind="service-resolver", name="a", entry={"Redirect": {"Service": "b"}}),
+        ("service:write:a", "service:read:b"),
+    ),
+    Case(mesh.CONFIG_ENTRY_RESOLVE, mesh.ServiceConfigRequest(name="web"), ("service:read:web",)),
+    Case(mesh.CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
+    Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
+    Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
+    Case(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
+    Case(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),
+    Case(
+        mesh.INTENTION_MATCH,
+        mesh.IntentionQueryRequest(match=mesh.IntentionQueryMatch("destination", [mesh.IntentionMatchEntry(name="db")])),
+        ("intention:read:db",),
+    ),
+    Case(
+        mesh.INTENTION_CHECK,
+        mesh.IntentionQueryRequest(check=mesh.IntentionQueryCheck(source_name="web", destination_name="db")),
+        ("service:read:db",),
+    ),
+    Case(
+        mesh.INTENTION_APPLY,
+        mesh.IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", destination_name="db2")),
+        ("intention:write:db", "intention:write:db2"),
+    ),
+)
+FILTERS: Final = (
+    Filter(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service",)),
+    Filter(mesh.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-intentions"), ("intention",)),
+    Filter(mesh.CONFIG_ENTRY_NAMES, r.ConfigEntryQuery(), ("service", "intention")),
+    Filter(
+        mesh.CONFIG_ENTRY_RESOLVE,
+        mesh.ServiceConfigRequest(name="other", upstream_service_names=UPSTREAMS),
+        ("service",),
+        is_reported=False,
+    ),
+    Filter(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="service-b"), ("service",)),
+    Filter(mesh.CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
+    Filter(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="other"), ("service",), is_reported=False),
+    Filter(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention",)),
+    Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{other to service-b}"), ("intention",)),
+    Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{service-b to other}"), ("intention",)),
+    Filter(
+        mesh.INTENTION_MATCH,
+        mesh.IntentionQueryRequest(match=mesh.IntentionQueryMatch("destination", [mesh.IntentionMatchEntry(name="service-b")])),
+        ("intention",),
+    ),
+)
+COMMAND_TAGS: Final = (
+    ("ConfigEntryChange", 7),
+    ("IntentionChange", 8),
+    ("CaChange", 17),
+    ("CaSerial", 18),
+    ("VaultCaChange", 20),
+    ("ReplicationStart", 131),
+)
