@@ -1,4 +1,7 @@
-"""The optional features. They may import the core, which imports none of them. `model/feature.py` shows how to write one."""
+"""The optional features. They may import the core, which imports none of them. `model/feature.py` shows how to write one.
+
+Ranges also need hooks in the core, which docs/architecture.md lists.
+"""
 
 from typing import Final
 
