@@ -2,12 +2,16 @@
 
 import os
 import signal
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
+from discovery.tasks.runtime import Runtime, use_runtime
 from tests.cluster.agents import BackEnd
+from tests.cluster.virtual_time import ManualClock
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
 from tests.slowest_files import SlowestFiles
@@ -42,6 +46,13 @@ def steady_clock() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def manual_clock() -> Iterator[ManualClock]:
+    """Give the source a clock that the test advances. Timers of the event loop do not use it."""
+    with use_runtime(Runtime(clock=(clock := ManualClock()))):
+        yield clock
+
+
 def _list_back_ends() -> list[object]:
     """Return the seeds of the virtual back end, and None for real processes. A failing test has its seed in its name."""
     seeds = [pytest.param(int(seed), id=f"seed{seed}") for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
@@ -62,15 +73,31 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 
 
 @pytest.fixture
-def both_back_ends(back_end: BackEnd) -> None:
+def both_back_ends(back_end: BackEnd) -> Iterator[None]:
     """Use `back_end`, and let each test begin with the seed. A file names this fixture in its `pytestmark`."""
-    back_end.reset()
+    with back_end.isolate_test():
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
     parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
+
+
+def pytest_cmdline_main(config: pytest.Config) -> None:
+    """Start again with fixed hashes of strings. They determine the order of sets, and so the steps of agents in virtual time."""
+    is_program = Path(sys.argv[0]).name == "pytest" or Path(sys.argv[0]).parent.name == "pytest"
+    if is_program and "PYTHONHASHSEED" not in os.environ and not sys.flags.ignore_environment:
+        if capture := config.pluginmanager.get_plugin("capturemanager"):
+            capture.stop_global_capturing()
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | {"PYTHONHASHSEED": "0"})
+
+
+@pytest.fixture(scope="session", autouse=True)
+def random_hashes_in_programs() -> None:
+    """Let real agents differ in their hashes, as in production. Replicas must agree nevertheless."""
+    os.environ.pop("PYTHONHASHSEED", None)
 
 
 def pytest_configure(config: pytest.Config) -> None:

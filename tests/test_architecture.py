@@ -2,6 +2,7 @@
 
 import ast
 import io
+import re
 import tokenize
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
@@ -19,7 +20,7 @@ PACKAGES: dict[str, set[str]] = {
     "tasks": {"model"},
     "testing": set(),
     "client": set(),
-    "telemetry": set(),
+    "telemetry": {"tasks"},
     "raft": {"model"},
     "gossip": {"model"},
     "wire": {"model"},
@@ -66,6 +67,33 @@ IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",
 }  # fmt: skip
+
+SYSTEM_SOURCES = re.compile(
+    r"time\.(monotonic|perf_counter|process_time|thread_time|time|clock_gettime)(_ns)?|time\.(sleep|gmtime\(\)|localtime\(\))"
+    r"|datetime\.date(time)?\.(now|utcnow|today)|random\.([a-z_]+|SystemRandom|Random\(\))|secrets\.\w+|os\.(urandom|getrandom)"
+    r"|uuid\.uuid[14]|threading\.(Thread|Timer)|concurrent\.futures\.\w+Executor"
+)
+"""What `tasks/runtime.py` or the event loop provide instead, so that a simulation can replace it."""
+OTHER_PROCESSES = (
+    "cli", "client", "testing", "features.diagnostics", "features.history.commands", "features.mesh.proxy",
+    "features.migration.from_consul", "features.migration.from_etcd", "features.migration.takeover", "features.ranges.commands",
+    "features.sql",
+)  # fmt: skip
+"""Commands, libraries and the SQL process, which do not run in the agent; and the profiler, whose subject is the real process."""
+_POOL = "concurrent.futures.ThreadPoolExecutor"
+SYSTEM_USES = {
+    # These pools get their work through `loop.run_in_executor`, so the loop decides whether they are used.
+    "features.etcd.api.access.passwords": {_POOL},
+    "features.mesh.leader.vault": {_POOL},
+    "features.mesh.xds.server": {_POOL},
+    # The same, and a thread that reads ahead. Its caller waits for each chunk.
+    "tasks": {_POOL},
+    # The message to systemd needs the clock of the machine.
+    "daemon.agent": {"time.monotonic_ns"},
+    # These threads and the name of a temporary file do not change what the agent reads.
+    "storage.checkpoints": {"threading.Thread"},
+    "storage.files": {"os.urandom", "threading.Thread", "time.sleep"},
+}
 
 MODULES = {
     ".".join(path.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): path
@@ -206,6 +234,31 @@ def test_pure_modules_use_no_global_randomness() -> None:
         for node in ast.walk(parse(module))
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "random" and node.attr != "Random"
     ] == []
+
+
+def list_system_uses(module: str) -> Iterator[str]:
+    """Yield the names from `SYSTEM_SOURCES` that a module uses, however it has imported them."""
+    nodes, origins = list(ast.walk(parse(module))), dict[str, str]()
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{'.' * node.level}{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            origins |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
+
+    def find_origin(node: ast.AST) -> str:
+        if isinstance(node, ast.Attribute):
+            return f"{find_origin(node.value)}.{node.attr}"
+        return origins.get(node.id, "") if isinstance(node, ast.Name) else ""
+
+    for node in nodes:
+        # Some names, such as `random.Random`, count only in a call without arguments.
+        name = find_origin(node.func) + "()" if isinstance(node, ast.Call) and not node.args else find_origin(node)
+        if SYSTEM_SOURCES.fullmatch(name):
+            yield name
+
+
+def test_agent_gets_clocks_randomness_and_threads_from_its_runtime() -> None:
+    modules = [module for module in MODULES if not is_below(module, [*OTHER_PROCESSES, "tasks.runtime"])]
+    assert {module: uses for module in modules if (uses := set(list_system_uses(module)))} == SYSTEM_USES
 
 
 def list_public_functions(owner: ast.Module | ast.ClassDef) -> Iterator[tuple[Function, str]]:

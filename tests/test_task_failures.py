@@ -18,8 +18,9 @@ from discovery.local.checks import alias, periodic
 from discovery.local.checks.result import Result, passing
 from discovery.local.checks.ttl import TtlCheck
 from discovery.tasks import BackgroundTasks, keep_running, start_task, stop_agent_on_failure, supervise
+from discovery.tasks.runtime import Runtime, use_runtime
 
-SOURCE = Path(tasks.__file__).parent
+SOURCE = Path(tasks.__file__).parent.parent
 
 Events = asyncio.Queue[str]
 
@@ -27,12 +28,12 @@ Events = asyncio.Queue[str]
 @pytest.fixture
 async def events(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Events]:
     """Supervise the loop. The queue gets "counted" for each failure, and "stopped" if the agent has to stop."""
-    monkeypatch.setattr(tasks, "_supervisor", type(tasks._supervisor)())
     monkeypatch.setattr(tasks, "RESTART_SECONDS", 0)
     monkeypatch.setattr(threading, "excepthook", threading.excepthook)
     queue: Events = asyncio.Queue()
-    supervise(lambda: queue.put_nowait("counted"), lambda: queue.put_nowait("stopped"))
-    yield queue
+    with use_runtime(Runtime()):
+        supervise(lambda: queue.put_nowait("counted"), lambda: queue.put_nowait("stopped"))
+        yield queue
     asyncio.get_running_loop().set_exception_handler(None)
 
 
@@ -184,7 +185,7 @@ async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -
 @cache
 def parse_agent() -> list[tuple[str, ast.Module]]:
     """Return the files of the agent that may start tasks or timers. Commands end with the traceback of a failure."""
-    excluded = ("cli/", "client/", "features/mesh/proxy/", "testing/", "tasks.py")
+    excluded = ("cli/", "client/", "features/mesh/proxy/", "testing/", "tasks/")
     files = [path for path in SOURCE.rglob("*.py") if not str(path.relative_to(SOURCE)).startswith(excluded)]
     texts = {str(path.relative_to(SOURCE)): path.read_text() for path in files}
     return [(file, ast.parse(text)) for file, text in texts.items() if re.search("asyncio|loop|task|timer", text)]

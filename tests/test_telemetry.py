@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery.model.feature import Feature, Metric
 from discovery.telemetry import TRACE, Counter, Family, Gauge, Histogram, LogOptions, Logs, Metrics, Sample, fields, parse_level
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from tests.cluster.virtual_time import ManualClock
 from tests.local.helpers import simulate
 from tests.schema import SCHEMA
 
@@ -457,15 +458,12 @@ def test_missing_log_folder_is_an_error(tmp_path: Path) -> None:
         Logs(LogOptions(file=f"{tmp_path}/none/a.log"), io.StringIO())
 
 
-def test_rate_limited_log_writes_a_burst_and_counts_the_rest(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = 100.0
-    monkeypatch.setattr("discovery.telemetry.rate_limited_log.time.monotonic", lambda: now)
+def test_rate_limited_log_writes_a_burst_and_counts_the_rest(caplog: pytest.LogCaptureFixture, manual_clock: ManualClock) -> None:
+    manual_clock.seconds = 100.0
     log = RateLimitedLog(logging.getLogger("test"), burst=3)
     for _ in range(10):
         log.warning("member failed")
     assert len(caplog.records) == 3
-    now += 1
+    manual_clock.seconds += 1
     log.warning("member failed")
     assert caplog.records[3].__dict__["fields"] == {"suppressed": 7}

@@ -20,6 +20,8 @@ from typing import Any, TypeVar
 
 from dnslib import DNSRecord
 
+from discovery.tasks import runtime
+
 HTTP_PORT, DNS_PORT, SERVER_PORT, SERF_PORT = 8500, 8600, 8300, 8301
 TIMEOUT_SECONDS = 30.0
 
@@ -34,11 +36,16 @@ class BackEnd:
         with agent.log_file.open("ab") as log:
             return subprocess.Popen([*agent.prefix, *agent.command()], stdout=log, stderr=log)
 
-    def reset(self) -> None:
-        """Prepare for the next test."""
+    def isolate_test(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context of one test."""
+        return contextlib.nullcontext()
 
     def now(self) -> float:
         return time.monotonic()
+
+    def create_address(self) -> str:
+        block, number = divmod(next(_numbers), 250)
+        return f"127.{16 + os.getpid() % 64}.{number + 1}.{block + 1}"
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -63,9 +70,13 @@ def use_back_end(back_end: BackEnd) -> Iterator[None]:
 
 
 def fresh_address() -> str:
-    """Return a loopback address that no other test of this run uses."""
-    block, number = divmod(next(_numbers), 250)
-    return f"127.{16 + os.getpid() % 64}.{number + 1}.{block + 1}"
+    """Return a loopback address that no other running test uses."""
+    return _back_end.create_address()
+
+
+def time_of_day() -> float:
+    """Return the Unix time in seconds that the agents have. In virtual time, `time.time` is hours away from it."""
+    return runtime.time()
 
 
 def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -> T:

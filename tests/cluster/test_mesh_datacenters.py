@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import ssl
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 
 from discovery.features.mesh.ca.certificates import create_key, create_root
 
-from .agents import Agent, BackEnd, until
+from .agents import Agent, BackEnd, time_of_day, until
 from .test_acl_datacenters import MANAGEMENT, RAFT, call
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
@@ -150,7 +149,7 @@ def test_default_intention_policy_denies_without_acls(tmp_path: Path) -> None:
 
 def test_private_keys_are_in_no_response_log_line_or_error(servers: tuple[Agent, Agent]) -> None:
     key = create_key("ec", 256)
-    bundle = key + create_root(key, "11111111", 1, time.time_ns(), 10**17).root_cert
+    bundle = key + create_root(key, "11111111", 1, int(time_of_day() * 1e9), 10**17).root_cert
     wrong: list[dict[str, Any]] = [{name: key} for name in ("private_key", "LeafCertTTL", "PrivateKeyBits", "RootCert")]
     wrong += [{"PrivateKey": key[:-40]}, {"PrivateKey": [key]}, {"PrivateKey": key, "RootCert": key}, {"Other": {key: 1}}]
     bodies = [{"Provider": key}, {"Config": key}, *({"Provider": "consul", "Config": config} for config in wrong)]

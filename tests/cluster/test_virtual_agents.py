@@ -4,36 +4,54 @@ import logging
 import os
 import re
 import socket
+import subprocess
 import sys
 import threading
-import time
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from discovery import tasks
+from discovery.tasks import runtime
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, fresh_address, run_agent, running, until
+from .agents import Agent, Cluster, run_agent, running, time_of_day, until
 from .virtual_agents import run_virtual_agents
+from .virtual_time import START_DAY
 
 
-def record_failover(folder: Path, seed: int, addresses: list[str]) -> list[list[str]]:
-    """Return the log lines of three servers, of which the leader fails, without the ports that the kernel chooses."""
-    folder.mkdir()
-    with run_virtual_agents(seed), running(Cluster(folder, 3, addresses=addresses, flags=["-log-level=info"])) as cluster:
-        cluster.leader().kill()
-        assert cluster.leader().put("key", b"1")
-    lines = [re.sub(r":\d{5}\b", ":PORT", server.log()).splitlines() for server in cluster.servers]
-    # OpenSSL creates the key of the certificate authority with random numbers of its own.
-    return [[line.partition(" root=")[0] for line in each] for each in lines]
+def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
+    """Run `eventful_history.py` in one new process. Return the lines of each log for each seed."""
+    history = Path(__file__).with_name("eventful_history.py")
+    command = [sys.executable, "-m", "pytest", str(history), "-m", "not long", "-p", "no:cacheprovider", f"--basetemp={folder}"]
+    environment = os.environ | {"CLUSTER_SEEDS": ",".join(map(str, seeds)), "CLUSTER_START_DAY": str(START_DAY)}
+    run = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert run.returncode == 0, run.stdout + run.stderr
+    # The kernel chooses the ports of outgoing connections, and OpenSSL the key of the certificate authority.
+    foreign = re.compile(rf"{re.escape(str(folder))}|:\d{{5}}\b| root=\S+")
+    folders = [folder / f"test_history_seed{seed}_0" for seed in seeds]
+    return [{log.name: foreign.sub("", log.read_text()).splitlines() for log in each.glob("*.log")} for each in folders]
 
 
-def test_seed_repeats_the_logs(tmp_path: Path) -> None:
-    addresses = [fresh_address() for _ in range(3)]
-    first, again, other = (record_failover(tmp_path / name, seed, addresses) for name, seed in (("a", 1), ("b", 1), ("c", 2)))
-    assert first == again
-    assert first != other
+def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
+    other, after_other = record_history(tmp_path / "full", 2, 1)
+    (alone,) = record_history(tmp_path / "alone", 1)
+    assert len(alone) == 6
+    for name, lines in alone.items():
+        assert lines == after_other[name], name
+    assert alone["state.log"] != other["state.log"]
+    # The beginning of a line is its time.
+    assert [line[:24] for line in alone["s1.log"]] != [line[:24] for line in other["s1.log"]]
+
+
+def test_token_expires_in_virtual_time(tmp_path: Path) -> None:
+    acl = '-hcl=acl { enabled = true tokens { initial_management = "root" default = "root" } }'
+    with run_virtual_agents(0) as back_end, run_agent(tmp_path, "a", "-dev", acl) as agent:
+        token = until(lambda: agent.http("PUT", "/v1/acl/token", {"ExpirationTTL": "1m"}), "tokens to work")
+        assert datetime.fromisoformat(token["ExpirationTime"]).timestamp() == pytest.approx(time_of_day() + 60, abs=0.1)
+        for seconds, status in ((59, 200), (2, 403)):
+            back_end.sleep(seconds)
+            assert agent.status_of("GET", f"/v1/acl/token/{token['AccessorID']}")[0] == status
 
 
 def test_each_agent_has_its_own_log_and_level(tmp_path: Path) -> None:
@@ -80,8 +98,8 @@ def test_agents_use_tls_between_each_other(tmp_path: Path) -> None:
 
 
 def read_globals() -> list[object]:
-    functions = [time.monotonic, os.urandom, socket.create_connection, threading.excepthook]
-    return [*functions, *logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, tasks._supervisor.count]
+    functions = [socket.create_connection, threading.excepthook]
+    return [*functions, *logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, runtime.current()]
 
 
 def count_descriptors() -> int:

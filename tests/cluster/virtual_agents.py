@@ -23,7 +23,6 @@ from unittest import mock
 import pytest
 from dnslib import DNSRecord
 
-from discovery import tasks
 from discovery.__main__ import load_schema
 from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import read_flags
@@ -32,10 +31,11 @@ from discovery.daemon import settings
 from discovery.daemon.run import _Process
 from discovery.daemon.server import ServerMode
 from discovery.model.redaction import Redactor
+from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
 from .agents import DNS_PORT, Agent, BackEnd, use_back_end
-from .virtual_time import START_SECONDS, VirtualTimeLoop, patch_for_virtual_loops
+from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
 _ROUND_SECONDS: Final = 0.0001
 """Time that passes after each agent with work has had a turn. Gossip would ignore round trips that take no time."""
@@ -52,16 +52,13 @@ class _Globals(NamedTuple):
     stdout: TextIO
     stderr: TextIO
     on_thread_error: Callable[[threading.ExceptHookArgs], object]
-    supervisor: tasks._Supervisor
 
     @staticmethod
     def read() -> "_Globals":
-        return _Globals(
-            logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, threading.excepthook, tasks._supervisor
-        )
+        return _Globals(logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, threading.excepthook)
 
     def install(self) -> None:
-        logging.root.handlers, level, sys.stdout, sys.stderr, threading.excepthook, vars(tasks)["_supervisor"] = self
+        logging.root.handlers, level, sys.stdout, sys.stderr, threading.excepthook = self
         # This empties the caches of all loggers, which is slow.
         if level != logging.root.level:
             logging.root.setLevel(level)
@@ -84,7 +81,7 @@ class _VirtualProcess:
         self._back_end = back_end
         self._name = agent.name
         self._output = agent.log_file.open("a", buffering=1)
-        self._globals = _Globals([], logging.WARNING, self._output, self._output, threading.excepthook, tasks._Supervisor())
+        self._globals = _Globals([], logging.WARNING, self._output, self._output, threading.excepthook)
         self.returncode: int | None = None
         self.loop = VirtualTimeLoop(seed, back_end.now())
         self._main = self.loop.create_task(self._run(agent.command()[len(agent.program) + 1 :]))
@@ -95,7 +92,7 @@ class _VirtualProcess:
         loaded = load(schema.features, sources)
         with contextlib.closing(Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))) as logs:
             logs.addFilter(self._set_virtual_time)
-            return await _Process(schema, sources, loaded, logs).run(is_standby=False, rng=self.loop.rng)
+            return await _Process(schema, sources, loaded, logs).run(is_standby=False)
 
     def _set_virtual_time(self, record: logging.LogRecord) -> bool:
         record.created = self.loop.time()
@@ -178,16 +175,41 @@ class _WaitingSocket(socket.socket):
 class VirtualBackEnd(BackEnd):
     """Agents on one virtual clock. Create it with `run_virtual_agents`."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, network: str) -> None:
         self._seed = seed
+        self._network = network
         self._thread = threading.get_ident()
         self.processes: list[_VirtualProcess] = []
-        self.reset()
+        self._is_in_test = False
+        self._shared_addresses = self._list_addresses(128)
+        rng = random.Random()
+        self.runtime = Runtime(clock=VirtualClock(self.now), rng=rng, secret_rng=rng)
+        """Runtime of the test itself, and of the commands that it runs in this process."""
+        self._reset()
 
-    def reset(self) -> None:
+    def _reset(self) -> None:
         """Begin again with the seed and the clock, unless agents run. Then the earlier tests have no influence on the next."""
         if not self.processes:
             self._seeds, self._now = random.Random(self._seed), START_SECONDS
+            self.runtime.rng.seed(self._seeds.random())
+            self._addresses = self._list_addresses(0)
+
+    def _list_addresses(self, first_block: int) -> Iterator[str]:
+        return (f"{self._network}.{number}.{block + 1}" for block in range(first_block, 250) for number in range(1, 251))
+
+    @contextlib.contextmanager
+    def isolate_test(self) -> Iterator[None]:
+        """Give each test the same start and addresses. Fixtures of a module get other ones, since they outlive the test."""
+        self._reset()
+        self._is_in_test = True
+        try:
+            yield
+        finally:
+            self._is_in_test = False
+            self._reset()
+
+    def create_address(self) -> str:
+        return next(self._addresses if self._is_in_test else self._shared_addresses)
 
     def start(self, agent: Agent) -> subprocess.Popen[bytes]:
         process = _VirtualProcess(self, agent, self._seeds.random())
@@ -243,14 +265,23 @@ class VirtualBackEnd(BackEnd):
                 return response.read(int.from_bytes(response.read(2)))
 
 
+def _reserve_network(lock: socket.socket) -> str:
+    """Return the start of addresses that no other run uses while `lock` is open. Without such a run, it is always the same."""
+    for number in range(128, 192):
+        with contextlib.suppress(OSError):
+            lock.bind((f"127.{number}.0.1", DNS_PORT))
+            return f"127.{number}"
+    raise AssertionError("too many runs of the tests share this network")
+
+
 @contextlib.contextmanager
 def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
     """Let `Agent` and `until` use virtual time. Fails if an agent still runs at the end."""
-    back_end = VirtualBackEnd(seed)
     with contextlib.ExitStack() as stack:
+        back_end = VirtualBackEnd(seed, _reserve_network(stack.enter_context(socket.socket())))
+        stack.enter_context(use_runtime(back_end.runtime))
         # Each agent raises this limit.
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
-        stack.enter_context(patch_for_virtual_loops())
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
         stack.enter_context(use_back_end(back_end))
         try:

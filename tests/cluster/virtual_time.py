@@ -1,35 +1,33 @@
 """Event loop with real loopback sockets and a virtual clock, for whole agents in one process.
 
 The clock advances only when no callback and no socket is ready. So minutes take milliseconds, and a busy machine causes no
-timeouts. The work of threads runs on the loop, because the clock would not wait for it. The time of day remains the real one.
+timeouts. The work of threads runs on the loop, because the clock would not wait for it. The time of day advances with it.
 """
 
 import asyncio
 import contextlib
-import copy
 import math
 import os
-import queue
 import random
 import selectors
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
-from unittest import mock
 
-from discovery.http.connection import connection
-from discovery.http.fastpath import key_requests
-from discovery.http.request import context
-from discovery.server.replication import raft_node
-from discovery.server.replication.log_writer import Job, LogWriter
-from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.tasks.runtime import Runtime, use_runtime
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 START_SECONDS: Final = 1000.0
+START_DAY: Final = int(os.environ.get("CLUSTER_START_DAY") or (time.time() - 12 * 3600) // 86400 * 86400)
+"""Unix time at `START_SECONDS`: a midnight 12 to 36 hours ago, so that periods such as seconds and hours begin alike in each run.
+
+OpenSSL verifies certificates against the real time. It accepts those that agents issue in their first 12 hours, if they
+are valid for two days.
+"""
 _MIN_STEP_SECONDS: Final = 1e-6
 _DISK_SECONDS: Final = 0.001
 """Duration of a write to the Raft log. Since the clock must advance, watchers see the state after every log entry."""
@@ -75,6 +73,48 @@ class _Selector(selectors.DefaultSelector):
             return True
 
 
+class VirtualClock:
+    """All clocks of a runtime, derived from the monotonic one that `read` returns. Work and `sleep` take no time."""
+
+    def __init__(self, read: Callable[[], float]) -> None:
+        self.monotonic = self.perf_counter = self.thread_time = read
+
+    def time(self) -> float:
+        return START_DAY + (self.monotonic() - START_SECONDS)
+
+    def time_ns(self) -> int:
+        return START_DAY * 10**9 + round((self.monotonic() - START_SECONDS) * 1e9)
+
+    def sleep(self, seconds: float) -> None:
+        pass
+
+
+class ManualClock(VirtualClock):
+    """Clocks that advance only when the test sets `seconds`."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda: self.seconds)
+        self.seconds = 0.0
+
+
+class _TimedWorker:
+    """Worker whose jobs run on the loop, each after the duration of a write."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._is_stopped = False
+
+    def submit(self, job: Callable[[], None]) -> None:
+        self._loop.call_later(_DISK_SECONDS, self._run, job)
+
+    def _run(self, job: Callable[[], None]) -> None:
+        if not self._is_stopped:
+            job()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """Loop that runs alone with `run`, or takes turns with others. `seed` determines `rng` and the random numbers of its code."""
 
@@ -82,25 +122,31 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._virtual = _Selector(self._on_idle)
         super().__init__(self._virtual)
         self.rng = random.Random(seed)
+        self.runtime = Runtime(clock=VirtualClock(self.time), rng=self.rng, secret_rng=self.rng, start_worker=self._start_worker)
         self.due = self._now = now
         """`due`: time at which the next turn has work, even if no socket is ready."""
         self.signal_handlers: dict[int, Callable[[], object]] = {}
         self._is_in_turn = False
-        self._limited_logs: dict[RateLimitedLog, RateLimitedLog] = {}
 
     def time(self) -> float:
         return self._now
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run all tasks until `work` is done, and return its result. The clock jumps from one timer to the next."""
-        with patch_for_virtual_loops():
-            return self.run_until_complete(work)
+        return self.run_until_complete(work)
+
+    def run_forever(self) -> None:
+        with use_runtime(self.runtime):
+            super().run_forever()
+
+    def _start_worker(self, _name: str) -> _TimedWorker:
+        return _TimedWorker(self)
 
     def has_work(self, now: float) -> bool:
         return self.due <= now or bool(self._virtual.list_ready())
 
     def take_turn(self, now: float) -> None:
-        """Set the clock, and run until all tasks wait. Call this inside `patch_for_virtual_loops`."""
+        """Set the clock, and run until all tasks wait."""
         self._set_clock(now)
         self._is_in_turn = True
         try:
@@ -140,68 +186,3 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             return func(*args)
 
         return self.create_task(call())
-
-    def find_own_log(self, log: RateLimitedLog) -> RateLimitedLog:
-        """Return this loop's copy of a log. The original belongs to a module, and remembers the times of other clocks."""
-        if log not in self._limited_logs:
-            self._limited_logs[log] = copy.copy(log)
-            self._limited_logs[log]._events = {}
-        return self._limited_logs[log]
-
-
-class _TimedJobs(queue.SimpleQueue[tuple[Job, Job] | None]):
-    def __init__(self, run: Callable[[Job, Job], None]) -> None:
-        self._run = run
-
-    def put(self, item: tuple[Job, Job] | None, block: bool = True, timeout: float | None = None) -> None:
-        if item is not None:
-            asyncio.get_running_loop().call_later(_DISK_SECONDS, self._run, *item)
-
-
-class _TimedLogWriter(LogWriter):
-    """Writer whose jobs run on the loop."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(loop)
-        self._jobs = _TimedJobs(self._run_on_loop)
-
-    def _run(self) -> None:
-        """End the thread at once."""
-
-    def _run_on_loop(self, job: Job, done: Job) -> None:
-        if not self._stopped:
-            job()
-            self._on_completed(done)
-
-
-def _patch(owner: object, name: str, virtual: Callable[..., object]) -> contextlib.AbstractContextManager[object]:
-    """Replace a function on virtual loops only, because other threads call it too, and a module may keep it for ever."""
-    original = getattr(owner, name)
-
-    def choose(*arguments: Any, **keywords: Any) -> object:
-        loop = asyncio._get_running_loop()
-        return virtual(loop, *arguments, **keywords) if type(loop) is VirtualTimeLoop else original(*arguments, **keywords)
-
-    return mock.patch.object(owner, name, choose)
-
-
-@contextlib.contextmanager
-def patch_for_virtual_loops() -> Iterator[None]:
-    """Give the code on a virtual loop its own clocks, random numbers and limits of log lines, and a Raft log without a thread."""
-    log = RateLimitedLog.log
-    with (
-        _patch(time, "monotonic", VirtualTimeLoop.time),
-        # On a busy machine, these clocks would report slow requests, and pause the parsing of gossip streams.
-        _patch(time, "thread_time", VirtualTimeLoop.time),
-        _patch(time, "perf_counter", VirtualTimeLoop.time),
-        _patch(connection, "perf_counter", VirtualTimeLoop.time),
-        _patch(key_requests, "perf_counter", VirtualTimeLoop.time),
-        _patch(context, "perf_counter", VirtualTimeLoop.time),
-        _patch(os, "urandom", lambda loop, size: loop.rng.randbytes(size)),
-        # `SystemRandom` and `secrets` use this name.
-        _patch(random, "_urandom", lambda loop, size: loop.rng.randbytes(size)),
-        _patch(random, "uniform", lambda loop, low, high: loop.rng.uniform(low, high)),
-        _patch(RateLimitedLog, "log", lambda loop, self, /, *rest, **values: log(loop.find_own_log(self), *rest, **values)),
-        _patch(raft_node, "LogWriter", lambda loop, _: _TimedLogWriter(loop)),
-    ):
-        yield

@@ -11,6 +11,7 @@ from discovery.model import methods
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import QueryMeta, ServiceSpecificRequest
+from tests.cluster.virtual_time import ManualClock
 from tests.http.fakes import FakeWatch
 from tests.local.helpers import now, simulate
 
@@ -61,14 +62,12 @@ def test_lookup_waits_longer_for_distant_servers_but_not_for_5_seconds() -> None
     assert read(7.0, connect_seconds=10.0)[1] < 5
 
 
-def test_reply_of_a_view_ends_with_a_change_or_with_silence(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr("discovery.daemon.lookups.time", clock)
+def test_reply_of_a_view_ends_with_a_change_or_with_silence(manual_clock: ManualClock) -> None:
     changed = FakeWatch()
     replies = [limit_silence(WatchedReply(QueryMeta(last_contact=2 * 10**9), watch)) for watch in (changed, FakeWatch())]
     changed.fired = True
     for seconds, expected in ((1.0, [True, False]), (1.2, [True, True])):
-        clock.monotonic = lambda seconds=seconds: seconds
+        manual_clock.seconds = seconds
         assert [each and each.watch and each.watch.fired for each in replies] == expected
     assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9), FakeWatch())) is None
     assert limit_silence(WatchedReply(QueryMeta(last_contact=4 * 10**9))) is not None

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import json
-import random
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -41,13 +40,12 @@ class Response(NamedTuple):
 class Node:
     """One agent, which can be started again with the same data. `definitions` is the content of its file of services."""
 
-    def __init__(self, folder: Path, name: str, logs: Logs, rng: random.Random, config: dict[str, object]) -> None:
+    def __init__(self, folder: Path, name: str, logs: Logs, config: dict[str, object]) -> None:
         self.name = name
         self.address = fresh_address()
         self.definitions: dict[str, object] = {}
         self.agent: Agent | None = None
         self._logs = logs
-        self._rng = rng
         self._file = folder / f"{name}.json"
         self._config = config | {
             "data_dir": str(folder / name),
@@ -64,7 +62,7 @@ class Node:
     async def start(self) -> None:
         self.write_config()
         sources = Sources(paths=(self._file,))
-        agent = Agent(load_schema(), sources, load(FEATURES, sources), self._logs, rng=self._rng)
+        agent = Agent(load_schema(), sources, load(FEATURES, sources), self._logs)
         await agent.start()
         self.agent = agent
 
@@ -173,16 +171,16 @@ class Target:
 class Cluster:
     """The token of the client agent may write nodes, but not services, as the documentation recommends."""
 
-    def __init__(self, folder: Path, logs: Logs, rng: random.Random) -> None:
+    def __init__(self, folder: Path, logs: Logs) -> None:
         acl = {"enabled": True, "default_policy": "deny"}
         server_tokens = {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN, "default": _READ_TOKEN}
         server = {"server": True, "bootstrap_expect": 1, "acl": acl | {"tokens": server_tokens}}
-        self.server = Node(folder, "server", logs, rng, server)
+        self.server = Node(folder, "server", logs, server)
         client: dict[str, object] = {
             "retry_join": [self.server.address],
             "acl": acl | {"tokens": {"agent": _AGENT_TOKEN, "default": _READ_TOKEN}},
         }
-        self.client = Node(folder, "client", logs, rng, client)
+        self.client = Node(folder, "client", logs, client)
         self.nodes = {"client": self.client, "server": self.server}
         self.targets = [Target(), Target()]
 

@@ -142,7 +142,7 @@ class HealthMachine(RuleBasedStateMachine):
         logs = self.cleanup.enter_context(closing(Logs(LogOptions(), self.log)))
         folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=MEMORY_FOLDER)))
         self.loop = self.cleanup.enter_context(closing(VirtualTimeLoop(seed)))
-        self.cluster = Cluster(folder, logs, self.loop.rng)
+        self.cluster = Cluster(folder, logs)
         self.cleanup.callback(lambda: self.loop.run(self.stop()))
         self.loop.run(self.start_cluster())
 

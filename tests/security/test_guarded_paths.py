@@ -112,7 +112,7 @@ Start = Callable[..., Awaitable[Paths]]
 @pytest.fixture
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
     # The limits get no new tokens.
-    monkeypatch.setattr("discovery.server.request_limits.time", SimpleNamespace(monotonic=lambda: 100.0))
+    monkeypatch.setattr("discovery.server.request_limits.runtime", SimpleNamespace(monotonic=lambda: 100.0))
     sides: list[Side] = []
     async with start_cluster(tmp_path, 1) as cluster:
         node = await cluster.leader()

@@ -26,7 +26,7 @@ async def write_and_delete(leader: Node, key: str) -> None:
 async def test_new_leader_reaps_tombstones_of_earlier_terms(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each term is shorter than the lifetime of a tombstone."""
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(duties, "time", clock)
+    monkeypatch.setattr(duties, "runtime", clock)
     async with start_cluster(tmp_path, 3) as cluster:
         first = await cluster.leader()
         await write_and_delete(first, "key")

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.storage.files import atomic_write
+from discovery.tasks import runtime
 
 from .errors import CommandError
 from .values import read_file
@@ -155,7 +156,7 @@ def sign_certificate(
 def _create_builder(subject: x509.Name, public_key: CertificatePublicKeyTypes, serial: int, days: int) -> x509.CertificateBuilder:
     if days < 1:
         raise CommandError(f"-days must be at least 1, not {days}")
-    now = datetime.datetime.now(datetime.UTC)
+    now = runtime.now()
     try:
         end = now + datetime.timedelta(days=days)
         builder = x509.CertificateBuilder().subject_name(subject).public_key(public_key).serial_number(serial)

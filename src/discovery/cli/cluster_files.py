@@ -4,7 +4,6 @@ import base64
 import ipaddress
 import os
 import re
-import secrets
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -28,6 +27,7 @@ from discovery.cli.certificates import (
 )
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.recommended import Cluster
+from discovery.tasks import runtime
 
 RECORD_FILE: Final = "cluster.json"
 """Secrets in a directory of `init`."""
@@ -70,7 +70,7 @@ def list_hosts(role: str) -> list[str]:
 
 def create_gossip_key() -> str:
     """Return a random gossip key in Base64."""
-    return base64.b64encode(secrets.token_bytes(_GOSSIP_KEY_BYTES)).decode()
+    return base64.b64encode(runtime.create_secret(_GOSSIP_KEY_BYTES)).decode()
 
 
 def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:

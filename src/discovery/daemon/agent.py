@@ -7,7 +7,6 @@ features, and the gRPC and HTTP listeners. They stop in reverse order.
 import asyncio
 import logging
 import os
-import random
 import socket
 import tempfile
 import time
@@ -37,7 +36,7 @@ from discovery.model.redaction import Redactor
 from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
-from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
+from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, Sample, fields
 from discovery.telemetry.delays import Delays
 from discovery.telemetry.statsd import export_metrics
@@ -151,7 +150,7 @@ class LoopLagMonitor:
         lag = max(0.0, self._loop.time() - self._due)
         self.start()
         self._sample.observe(lag)
-        now = time.monotonic()
+        now = runtime.monotonic()
         self._delays.add(now - lag, now)
         if lag >= LAG_WARNING_SECONDS:
             _log.warning(
@@ -194,7 +193,7 @@ def require_same_verification(old: Options, new: Options) -> None:
 class Agent:
     """One agent, and the `AgentContext` of its features. `loaded` is its configuration, and a reload reads `sources` again.
 
-    `rng` varies timers and choices, such as that of a server. A test passes one with a seed.
+    Its clocks, random numbers and threads are those of the running event loop and its runtime (`tasks/runtime.py`).
     """
 
     def __init__(
@@ -205,7 +204,6 @@ class Agent:
         logs: Logs,
         *,
         is_standby: bool = False,
-        rng: random.Random | None = None,
     ) -> None:
         self._schema = schema
         self.is_standby = is_standby
@@ -213,7 +211,7 @@ class Agent:
         self._loaded = loaded
         self.options = loaded.options
         self.logs = logs
-        self.rng = rng or random.Random()
+        self.rng = runtime.current().rng
         self.tasks = BackgroundTasks()
         self._cleanup = AsyncExitStack()
         self._leaving = False

@@ -1,11 +1,11 @@
 """Files of the audit log."""
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from discovery.config.audit import AuditSink
+from discovery.tasks import runtime
 from discovery.telemetry.logs import LogFile
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -30,7 +30,7 @@ def open_audit_files(sinks: Sequence[AuditSink]) -> tuple[Callable[[str], None],
     def write(line: str) -> None:
         for file in files:
             try:
-                file.write_line(line, time.time())
+                file.write_line(line, runtime.time())
             except OSError as error:
                 _log.error("audit event lost, the file cannot be written", error=error)
 

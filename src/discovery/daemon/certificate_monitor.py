@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
@@ -12,7 +11,7 @@ import msgspec
 from discovery.config.read import read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.model.certificate_roles import is_authority
-from discovery.tasks import keep_running, start_task
+from discovery.tasks import keep_running, runtime, start_task
 from discovery.telemetry import Gauge, Metrics, fields
 from discovery.transport.tls import BEGIN_CERTIFICATE
 
@@ -47,7 +46,7 @@ class Expiry(msgspec.Struct, frozen=True):
 
     def days_left(self) -> float:
         """Return the days until the certificate expires. Negative if it has expired."""
-        return (self.not_after - time.time()) / _DAY_SECONDS
+        return (self.not_after - runtime.time()) / _DAY_SECONDS
 
     def is_due(self) -> bool:
         """Return whether it is time to renew the certificate."""
@@ -106,9 +105,9 @@ class CertificateMonitor:
         unusable: Mapping[str, object] = {}
         while files := self._certificates.files:
             current = files, self._certificates.without_files
-            if current != reported or time.monotonic() >= next_report:
+            if current != reported or runtime.monotonic() >= next_report:
                 await self._report(*current)
-                reported, next_report = current, time.monotonic() + _REPORT_SECONDS
+                reported, next_report = current, runtime.monotonic() + _REPORT_SECONDS
             await asyncio.sleep(_POLL_SECONDS)
             found = await asyncio.to_thread(read_file_versions, files)
             # An operator may copy a certificate and its key one after the other, so wait until no file changes any more.

@@ -4,7 +4,6 @@ Source: Consul documentation of events. The payload format is the one that Consu
 """
 
 import asyncio
-import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
@@ -16,6 +15,7 @@ from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.patterns import InvalidPattern, compile_pattern
+from discovery.tasks import runtime
 
 EVENT_PREFIX: Final = "consul:event:"
 """Prefix that distinguishes user events from Consul's internal events in the gossip pool."""
@@ -83,7 +83,7 @@ def create_event(event: UserEvent) -> UserEvent:
             compile_pattern(expression)
         except InvalidPattern as error:
             raise InvalidRequest(f"Invalid {kind} filter: {error}") from None
-    return msgspec.structs.replace(event, id=str(uuid.uuid4()), version=_VERSION)
+    return msgspec.structs.replace(event, id=runtime.create_uuid(), version=_VERSION)
 
 
 def encode_event(event: UserEvent) -> bytes:

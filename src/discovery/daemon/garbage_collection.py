@@ -12,9 +12,9 @@ import asyncio
 import gc
 import logging
 import sys
-import time
 from typing import Final, NamedTuple
 
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.process_memory import read_resident_bytes, release_free_memory
 
@@ -86,14 +86,14 @@ class CollectionSchedule:
 
 async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERVAL_SECONDS) -> None:
     """Collect all generations whenever the heap has grown, and return the free memory to the system. Run until cancelled."""
-    schedule = CollectionSchedule(measure_heap(), time.monotonic())
+    schedule = CollectionSchedule(measure_heap(), runtime.monotonic())
     while True:
         await asyncio.sleep(interval_seconds)
-        before, started = measure_heap(), time.monotonic()
+        before, started = measure_heap(), runtime.monotonic()
         if not schedule.is_due(before, started):
             continue
         objects = gc.collect()
-        seconds = time.monotonic() - started
+        seconds = runtime.monotonic() - started
         await asyncio.to_thread(release_free_memory)
         after = measure_heap()
         schedule.record_collection(before, after, started)

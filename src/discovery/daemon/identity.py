@@ -13,6 +13,7 @@ from typing import IO
 from discovery.model.errors import NEWER_FORMAT_ADVICE
 from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner
 from discovery.storage.log import OWNER, LogStore
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -119,7 +120,7 @@ class DataDirectory:
             stored = self._read_node_id(configured) if file.exists() else None
         if stored is not None and not _is_cut_off(stored):
             return stored
-        node_id = configured or (_host_id() if derive_from_host else "") or str(uuid.uuid4())
+        node_id = configured or (_host_id() if derive_from_host else "") or runtime.create_uuid()
         if is_server and (owner := self._read_log_owner()):
             self._require_owner(owner, configured)
             # An operator deletes the file in a copy of a directory, and two servers must never have the same ID.
@@ -178,7 +179,7 @@ def create_volatile_node_id(configured: str) -> str:
     """Return the ID of an agent without data directory: `configured`, or a random one. Raises `IdentityError`."""
     if configured:
         _require_uuid(configured.lower(), "specified NodeID is invalid")
-    return configured.lower() or str(uuid.uuid4())
+    return configured.lower() or runtime.create_uuid()
 
 
 def _host_id() -> str:

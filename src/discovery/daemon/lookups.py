@@ -5,7 +5,6 @@ SERVFAIL, but most wait only 5 s for it.
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -15,6 +14,7 @@ from discovery.dns.refresh_cache import MAX_SILENCE_SECONDS
 from discovery.model.delegate import NotifyingWatch, WatchedReply
 from discovery.model.errors import RequestFailed
 from discovery.model.methods import Method, Reply
+from discovery.tasks import runtime
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
 from .mode import AgentMode
@@ -42,11 +42,11 @@ class _ExpiringWatch:
 
     def __init__(self, watch: NotifyingWatch, seconds: float) -> None:
         self._watch = watch
-        self._deadline = time.monotonic() + seconds
+        self._deadline = runtime.monotonic() + seconds
 
     @property
     def fired(self) -> bool:
-        return self._watch.fired or time.monotonic() >= self._deadline
+        return self._watch.fired or runtime.monotonic() >= self._deadline
 
     def on_fire(self, callback: Callable[[], object]) -> None:
         self._watch.on_fire(callback)
@@ -80,12 +80,12 @@ class LookupDelegate:
         reply = self._mode.delegate.read_now(method, request, watched=True)
         if reply is not None:
             return reply
-        started = time.monotonic()
+        started = runtime.monotonic()
         try:
             async with as_timely_reply(self._mode):
                 return await self._mode.look_up(method, request)
         finally:
-            if (seconds := time.monotonic() - started) > SLOW_SECONDS:
+            if (seconds := runtime.monotonic() - started) > SLOW_SECONDS:
                 self._report_slow(SlowRequest({"method": "DNS", "lookup": str(method)}, "other", seconds, seconds))
 
     def holds_lease(self) -> bool:

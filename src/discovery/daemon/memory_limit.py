@@ -8,11 +8,11 @@ import asyncio
 import logging
 import mmap
 import resource
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE, read_memory_limit, read_resident_bytes
 
@@ -33,7 +33,7 @@ async def warn_of_low_memory(interval_seconds: float = _WARNING_INTERVAL_SECONDS
     warned_usage = warned_at = 0.0
     while True:
         await asyncio.sleep(interval_seconds)
-        used, limit, now = read_resident_bytes(), read_memory_limit(), time.monotonic()
+        used, limit, now = read_resident_bytes(), read_memory_limit(), runtime.monotonic()
         usage = used / limit
         if usage > HIGH_MEMORY_USAGE and (usage > warned_usage + _REPEAT_GROWTH or now > warned_at + _REPEAT_SECONDS):
             warned_usage, warned_at = usage, now

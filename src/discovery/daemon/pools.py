@@ -3,8 +3,6 @@
 The rules and their error texts are those of Consul agents.
 """
 
-import random
-import secrets
 from collections.abc import Callable, Sequence
 from logging import getLogger
 from pathlib import Path
@@ -17,6 +15,7 @@ from discovery.model.agent import MemberInfo
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold, join_host_port
 from discovery.model.server_members import CLUSTER_NAME_TAG
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -38,7 +37,7 @@ def create_lan_pool(
     tags = gossip_tags(schema, options, node_id)
     rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
-    own_keys = [secrets.token_bytes(32)] if options.derived.exchanges_gossip_keys else None
+    own_keys = [runtime.create_secret(32)] if options.derived.exchanges_gossip_keys else None
     pool = PoolOptions(
         name=options.node_name,
         bind_address=options.serf_lan or options.bind_addr,
@@ -57,7 +56,9 @@ def create_lan_pool(
         allowed_cidrs=options.serf_lan_allowed_cidrs,
         reconnect_timeout=options.reconnect_timeout,
     )
-    return GossipPool(pool, on_event=on_event, rng=random.SystemRandom(), log=getLogger("discovery.serf.lan"), metrics=metrics)
+    return GossipPool(
+        pool, on_event=on_event, rng=runtime.current().secret_rng, log=getLogger("discovery.serf.lan"), metrics=metrics
+    )
 
 
 def create_wan_pool(
@@ -82,7 +83,9 @@ def create_wan_pool(
         allowed_cidrs=options.serf_wan_allowed_cidrs,
         reconnect_timeout=options.reconnect_timeout_wan,
     )
-    return GossipPool(pool, on_event=on_event, rng=random.SystemRandom(), log=getLogger("discovery.serf.wan"), metrics=metrics)
+    return GossipPool(
+        pool, on_event=on_event, rng=runtime.current().secret_rng, log=getLogger("discovery.serf.wan"), metrics=metrics
+    )
 
 
 def keyring_file(options: Options, data_dir: Path | None, *, wan: bool) -> Path | None:

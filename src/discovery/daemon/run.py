@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import random
 import signal
 import sys
 from contextlib import suppress
@@ -70,10 +69,10 @@ class _Process:
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
 
-    async def run(self, *, is_standby: bool, rng: random.Random | None = None) -> int:
+    async def run(self, *, is_standby: bool) -> int:
         options = self._loaded.options
         open_files.raise_limit()
-        agent = self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby, rng=rng)
+        agent = self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby)
         self._handle_signals()
         # `cli/main.py` has blocked these until their handlers are installed.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGUSR1))

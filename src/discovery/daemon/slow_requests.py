@@ -6,7 +6,6 @@ fetches these periods and compares them with the period of the request.
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -14,7 +13,7 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DelaysReply, Empty
-from discovery.tasks import BackgroundTasks, Pauses
+from discovery.tasks import BackgroundTasks, Pauses, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.delays import Delays, Period, SlowRequest
 
@@ -43,7 +42,7 @@ class SlowRequestLog:
         if not self._waiting:
             self._tasks.spawn(self._write_lines())
         if len(self._waiting) < _MAX_WAITING:
-            self._waiting.append((request, time.monotonic()))
+            self._waiting.append((request, runtime.monotonic()))
         else:
             self._suppressed += 1
 
@@ -52,7 +51,7 @@ class SlowRequestLog:
         waiting, self._waiting = self._waiting, []
         suppressed, self._suppressed = self._suppressed, 0
         leader = await self._fetch_delays()
-        now, pauses = time.monotonic(), Pauses()
+        now, pauses = runtime.monotonic(), Pauses()
         blocked = self._loop_delays.relative_to(now)
         for request, ended in waiting:
             parts = split_duration(request, ended - now, blocked, leader)

@@ -10,7 +10,6 @@ A name is NXDOMAIN only if no name below it exists (RFC 8020), and negative resp
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -36,7 +35,7 @@ from discovery.model.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -219,7 +218,7 @@ class Resolver:
 
     def _soa_record(self, query: Query, lookup: Lookup) -> Record:
         zone = self._find_zone(query)
-        return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self._options, int(time.time()))
+        return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self._options, int(runtime.time()))
 
     def _find_zone(self, query: Query) -> Name:
         """Return the domain of the names in the response to `query`."""

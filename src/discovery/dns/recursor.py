@@ -11,13 +11,12 @@ file descriptors of the agent, and HTTP, RPC and Raft could not open connections
 import asyncio
 import logging
 import random
-import secrets
 from collections.abc import Hashable, Sequence
 from typing import Final
 
 from discovery.model.dns_name import Name
 from discovery.model.limits import ClientQuota
-from discovery.tasks import start_task
+from discovery.tasks import runtime, start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -151,7 +150,7 @@ class Recursors:
         return self._rng.sample(self._servers, len(self._servers)) if self._shuffled else list(self._servers)
 
     async def _exchange(self, server: Address, query: bytes, *, tcp: bool) -> bytes:
-        query = secrets.token_bytes(2) + query
+        query = runtime.create_secret(2) + query
         async with asyncio.timeout(self._timeout):
             return await (_exchange_tcp if tcp else _exchange_udp)(server, query)
 

@@ -4,7 +4,6 @@ import asyncio
 import functools
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -12,7 +11,7 @@ import msgspec
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks, cancel_task, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -154,8 +153,9 @@ class DnsServer:
         self._identities = identities
         self._permissions = ""
         """Permissions with which the cached responses were created."""
-        self._refresh_cache = RefreshCache(delegate, time.monotonic, datacenter)
-        self._stale_cache = StaleCache(self._refresh_cache, time.monotonic)
+        self._clock = runtime.current().clock
+        self._refresh_cache = RefreshCache(delegate, self._clock.monotonic, datacenter)
+        self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic)
         self._rng = rng
         self._node_name = node_name
         self._datacenter = datacenter
@@ -207,7 +207,7 @@ class DnsServer:
         if options.serve_stale_for:
             stale_resolver = self._create_resolver(self._stale_cache.cached_replies, options, zones, recursors)
             ttl = to_ttl(options.serve_stale_ttl)
-            resolver = ServeStaleResolver(catalog_resolver, stale_resolver, ttl=ttl, clock=time.monotonic)
+            resolver = ServeStaleResolver(catalog_resolver, stale_resolver, ttl=ttl, clock=self._clock.monotonic)
         return _Configuration(
             options,
             zones,
@@ -317,7 +317,7 @@ class DnsServer:
     # --- Responses ---------------------------------------------------------------------------------------------------
 
     async def _respond(self, packet: bytes, query: Query, client: str, send: Send, *, tcp: bool) -> None:
-        started = time.perf_counter()
+        started = self._clock.perf_counter()
         if self._identities.enabled:
             await self._update_permissions()
         config = self._config
@@ -330,7 +330,7 @@ class DnsServer:
         send(response)
         metrics = self._metrics
         series = metrics.dns_ptr_query if isinstance(lookup, ReverseLookup) else metrics.dns_domain_query
-        series.observe(time.perf_counter() - started)
+        series.observe(self._clock.perf_counter() - started)
 
     async def _create_response(
         self, config: _Configuration, packet: bytes, query: Query, lookup: Lookup, client: str, *, tcp: bool

@@ -1,11 +1,9 @@
 """Audit events: who sent which request, with which token, and with which result. The format is that of Consul Enterprise."""
 
-import random
 import re
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
@@ -14,6 +12,7 @@ import msgspec
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.go_text import clean_text
+from discovery.tasks import runtime
 
 from .request.context import ApiServices
 from .request.http_request import HttpRequest
@@ -44,7 +43,7 @@ class AuditLog:
     def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
         self._api = api
         self._write = write
-        self._rng = random.Random()
+        self._rng = runtime.current().rng
         self._unfinished: dict[AuditEvent, None] = {}
 
     def begin(self, request: HttpRequest) -> AuditEvent:
@@ -81,7 +80,7 @@ class AuditLog:
         if event not in self._unfinished:
             return
         del self._unfinished[event]
-        request, now = event.request, datetime.now(UTC)
+        request, now = event.request, runtime.now()
         payload: dict[str, Any] = {
             "id": uuid.UUID(int=self._rng.getrandbits(128), version=4),
             "version": "1",

@@ -1,10 +1,10 @@
 """Options of the HTTP API that an operator can configure."""
 
 import ipaddress
-import random
 from functools import lru_cache
 
 from discovery.model.sections import HttpConfig, Limits
+from discovery.tasks import runtime
 
 KIB = 1024
 DEFAULT_BODY_SIZE = 512 * KIB
@@ -66,7 +66,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
         random part prevents that many clients repeat their queries at the same moment.
         """
         seconds = min(requested_ns / 1e9, self.max_query_time) if requested_ns > 0 else self.default_query_time
-        return seconds + random.uniform(0, seconds / 16)
+        return seconds + runtime.current().rng.uniform(0, seconds / 16)
 
 
 @lru_cache(maxsize=4096)

@@ -5,12 +5,12 @@ Lines contain neither query strings nor bodies, which may contain secrets.
 
 import logging
 import posixpath
-import time
 from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
 from discovery.model.redaction import hide_credentials
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.delays import ReportSlowRequest, RequestKind, SlowRequest
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -41,7 +41,7 @@ class RequestLog:
 
     def admit(self) -> bool:
         """Count a request, and return whether the rate limit allows a call of `finished` for it."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         if now >= self._second_ends:
             if self._count > _LINES_PER_SECOND:
                 _log.debug("too many requests to log each", extra=fields(suppressed=self._count - _LINES_PER_SECOND))

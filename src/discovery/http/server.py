@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,7 +27,7 @@ from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.feature import Schema
-from discovery.tasks import interrupted_by, release_in_steps
+from discovery.tasks import OrderedSet, interrupted_by, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
@@ -95,7 +94,7 @@ class HttpServer:
             permissions=RequestPermissions(self.api.identities, self.api.access.tokens) if self.api.identities.enabled else None,
         )
         self._connections: ConnectionFactory | None = None
-        self._waiting: set[Callable[[], None]] = set()
+        self._waiting: OrderedSet[Callable[[], None]] = OrderedSet()
         """For each blocking query in a handler, the function that ends its wait."""
         self._listeners = ListenerSet("HTTPS")
         self.reconfigure(options)
@@ -263,7 +262,7 @@ class HttpServer:
             self._log_reply(request, found, None)
             return found
         route, path, subpath, query = found
-        started = time.perf_counter()
+        started = self.api.clock.perf_counter()
         handler, context = route.methods.get(request.method), None
         if handler is None:
             return self._record(_reply_without_handler(route, request.method), request, route, None, started)
@@ -281,13 +280,13 @@ class HttpServer:
                 self._connections.tasks.spawn(release_in_steps(long_reply))
         except (ConnectionError, asyncio.CancelledError):
             # A client often disconnects because its request is slow.
-            if context is not None and (seconds := time.perf_counter() - started) > SLOW_SECONDS:
+            if context is not None and (seconds := self.api.clock.perf_counter() - started) > SLOW_SECONDS:
                 self._log_slow(route, context, seconds)
             raise
         except Exception as error:
             reply = _failure_reply(error, request, route, context)
         if not isinstance(reply, Reply):
-            self._log_reply(request, Reply(reply.status), time.perf_counter() - started)
+            self._log_reply(request, Reply(reply.status), self.api.clock.perf_counter() - started)
             return reply
         if context is not None and context.streaming:
             # The status was sent already. Only a closed connection tells the client that the response is incomplete.
@@ -319,7 +318,7 @@ class HttpServer:
     def _record(self, reply: Reply, request: HttpRequest, route: Route, context: RequestContext | None, started: float) -> Reply:
         """Update the metrics and the log for a finished request."""
         sample = self._request_metrics.sample(request.method, route.path)
-        seconds = time.perf_counter() - started
+        seconds = self.api.clock.perf_counter() - started
         sample.observe(seconds)
         self._log_reply(request, reply, seconds)
         if seconds > SLOW_SECONDS and context is not None:

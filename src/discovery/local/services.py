@@ -10,7 +10,6 @@ Source: Consul documentation (agent API, service and check definitions) and the 
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -34,7 +33,7 @@ from discovery.model.records import (
     is_reserved,
 )
 from discovery.model.service_rules import CONNECT_PROXY
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import fields
 
 from .central_config import CentralConfig
@@ -100,7 +99,7 @@ class LocalState:
         *,
         data_dir: Path | None,
         rng: random.Random,
-        wall_clock: Callable[[], float] = time.time,
+        wall_clock: Callable[[], float] = runtime.time,
     ) -> None:
         """Create the folders in the data directory. Raises `OSError`."""
         self._settings = settings

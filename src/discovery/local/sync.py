@@ -15,7 +15,6 @@ import asyncio
 import logging
 import math
 import random
-import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from itertools import islice
 from typing import Final
@@ -48,7 +47,7 @@ from discovery.model.requests import (
     NodeSpecificRequest,
     RegisterRequest,
 )
-from discovery.tasks import keep_running, report_failure, start_task
+from discovery.tasks import keep_running, report_failure, runtime, start_task
 from discovery.telemetry import Counter, Metrics, fields
 
 from .definitions import FILE
@@ -118,7 +117,7 @@ class Syncer:
         check_update_interval: float,
         metrics: Metrics,
         rng: random.Random,
-        wall_clock: Callable[[], float] = time.time,
+        wall_clock: Callable[[], float] = runtime.time,
         on_synced_while_failed: Callable[[int], None] = lambda index: None,
         find_removal_refusal: Callable[[str], str | None] = lambda service_id: None,
     ) -> None:

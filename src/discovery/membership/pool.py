@@ -9,7 +9,6 @@ import asyncio
 import logging
 import random
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from ipaddress import ip_address
@@ -52,7 +51,7 @@ from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.errors import RequestFailed
 from discovery.model.limits import ClientQuota
 from discovery.model.records import Coordinate
-from discovery.tasks import BackgroundTasks, Guard
+from discovery.tasks import BackgroundTasks, Guard, OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
 
 from .allowed_networks import AllowedNetworks
@@ -211,7 +210,7 @@ class GossipPool:
         self._core: Serf | None = None
         self._udp_socket: UdpSocket | None = None
         self._server: asyncio.Server | None = None
-        self._connections: set[InboundConnection] = set()
+        self._connections: OrderedSet[InboundConnection] = OrderedSet()
         self._tasks = BackgroundTasks()
         self._stream_quota = ClientQuota(_MAX_STREAMS, _MAX_STREAMS_PER_HOST)
         self._stream_worker = StreamWorker()
@@ -244,7 +243,7 @@ class GossipPool:
             tcp.close()
             raise
         loop.add_reader(udp.fileno(), self._on_readable)
-        core.start(time.monotonic())
+        core.start(runtime.monotonic())
         self._update_metrics(PoolMetrics(core, self._metrics))
         self._process_output()
         if rejoin:
@@ -264,7 +263,7 @@ class GossipPool:
             address=address,
             tags=options.tags,
             # The clock is a simple source of a number that grows from run to run.
-            incarnation=int(time.time()) & MAX_INCARNATION,
+            incarnation=int(runtime.time()) & MAX_INCARNATION,
             timing=options.timing,
             merge_check=self._check_members,
             identity_tag=options.identity_tag,
@@ -273,7 +272,7 @@ class GossipPool:
             tombstone_timeout=options.tombstone_timeout,
             leave_propagate_delay=options.leave_propagate_delay,
         )
-        return Serf(serf_options, protection, self._rng, time.monotonic())
+        return Serf(serf_options, protection, self._rng, runtime.monotonic())
 
     def _check_members(self, members: Sequence[Member]) -> None:
         self._options.merge_check(members)
@@ -314,7 +313,7 @@ class GossipPool:
         await self._tasks.cancel_all()
         if self._snapshot is not None:
             self._snapshot.leave(self._require_core().clocks())
-        self._require_core().leave(time.monotonic())
+        self._require_core().leave(runtime.monotonic())
         self._process_output()
         await self._left.wait()
 
@@ -349,7 +348,7 @@ class GossipPool:
         if stream.error is not None:
             return f"Failed to join {destination[0]}: {stream.error}"
         if self.local_member().status is MemberStatus.ALIVE:
-            self._require_core().broadcast_join(time.monotonic())
+            self._require_core().broadcast_join(runtime.monotonic())
             self._process_output()
         return ""
 
@@ -443,7 +442,7 @@ class GossipPool:
 
     def rejected_peers(self) -> dict[str, str]:
         """Return the peers whose messages were rejected within the last minute: IP address and reason."""
-        return self._require_core().swim.rejected_peers.recent(time.monotonic())
+        return self._require_core().swim.rejected_peers.recent(runtime.monotonic())
 
     def coordinate(self) -> Coordinate:
         return _to_record(self._require_core().coordinate())
@@ -455,7 +454,7 @@ class GossipPool:
 
     def update_tags(self, tags: dict[str, str]) -> None:
         """Replace the tags of this member. Raises `TagsTooLarge`."""
-        self._require_core().update_tags(tags, time.monotonic())
+        self._require_core().update_tags(tags, runtime.monotonic())
         self._process_output()
 
     def set_cluster(self, cluster: str, other_tags: Mapping[str, str] | None = None) -> None:
@@ -477,12 +476,12 @@ class GossipPool:
 
     def send_user_event(self, name: str, payload: bytes, coalesce: bool) -> None:
         """Send a user event to all members, including this one. Raises `UserEventTooLarge`."""
-        self._require_core().send_user_event(name, payload, coalesce, time.monotonic())
+        self._require_core().send_user_event(name, payload, coalesce, runtime.monotonic())
         self._process_output()
 
     def force_leave(self, name: str, prune: bool = False) -> None:
         """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember`."""
-        self._require_core().force_leave(name, prune, time.monotonic())
+        self._require_core().force_leave(name, prune, runtime.monotonic())
         self._process_output()
 
     @property
@@ -515,7 +514,7 @@ class GossipPool:
             if not response.done():
                 response.set_result(result)
 
-        self._require_core().run_key_operation(operation, key, on_finished, time.monotonic(), relay_factor=relay_factor)
+        self._require_core().run_key_operation(operation, key, on_finished, runtime.monotonic(), relay_factor=relay_factor)
         self._process_output()
         return await response
 
@@ -542,18 +541,18 @@ class GossipPool:
         """Process waiting packets, for at most this time."""
         core = self._require_core()
         if self._udp_socket is not None:
-            for data, source in self._udp_socket.receive(time.monotonic() + seconds):
-                core.receive_packet(data, source, time.monotonic())
+            for data, source in self._udp_socket.receive(runtime.monotonic() + seconds):
+                core.receive_packet(data, source, runtime.monotonic())
 
     def _on_deadline(self) -> None:
         self._deadline_handle = None
         with Guard("gossip timer failed, will restart"):
             # After a stall, more packets are waiting. Half of its duration is enough for them, and a flood cannot prolong it.
-            self._receive(max(_RECEIVE_SECONDS, (time.monotonic() - self._next_deadline) / 2))
-            self._require_core().tick(time.monotonic())
+            self._receive(max(_RECEIVE_SECONDS, (runtime.monotonic() - self._next_deadline) / 2))
+            self._require_core().tick(runtime.monotonic())
             self._process_output()
             return
-        self._schedule_deadline(time.monotonic() + _RECEIVE_SECONDS)
+        self._schedule_deadline(runtime.monotonic() + _RECEIVE_SECONDS)
 
     def _process_output(self) -> None:
         """Process the output of the core: packets, streams, events, warnings and the next deadline."""
@@ -562,12 +561,12 @@ class GossipPool:
             return
         for packet in core.take_packets():
             if not self._udp_socket.send(packet):
-                core.on_send_failed(packet.destination, time.monotonic())
+                core.on_send_failed(packet.destination, runtime.monotonic())
         for stream in core.take_streams():
             self._tasks.spawn(self._run_stream(stream, core.rejoin))
         for event in core.take_events():
             self._deliver(event)
-        self._warning_log.write(core.take_warnings(), time.monotonic())
+        self._warning_log.write(core.take_warnings(), runtime.monotonic())
         if core.has_left:
             self._left.set()
         self._schedule_flush()
@@ -579,7 +578,7 @@ class GossipPool:
                 return
             self._deadline_handle.cancel()
         self._next_deadline = deadline
-        delay = max(0.0, deadline - time.monotonic())
+        delay = max(0.0, deadline - runtime.monotonic())
         self._deadline_handle = asyncio.get_running_loop().call_later(delay, self._on_deadline)
 
     def _deliver(self, event: Event) -> None:

@@ -5,7 +5,6 @@ import errno
 import logging
 import os
 import socket
-import time
 from collections.abc import Callable, Iterator
 from typing import Final, cast
 
@@ -14,6 +13,7 @@ from discovery.gossip.packets import Packet
 from discovery.gossip.swim import InboundStream, OutboundStream
 from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.model.limits import ClientQuota
+from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.logs import describe_error
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -108,7 +108,7 @@ class UdpSocket:
 
     def receive(self, deadline: float) -> Iterator[tuple[bytes, Address]]:
         """Yield received packets with their source addresses, until there are none left or `deadline` is reached."""
-        while time.monotonic() < deadline:
+        while runtime.monotonic() < deadline:
             try:
                 data, source = self._udp.recvfrom(_MAX_DATAGRAM_BYTES)
             except (BlockingIOError, InterruptedError):
@@ -154,7 +154,7 @@ class InboundConnection(asyncio.Protocol):
         self,
         accept_stream: Callable[[Address], InboundStream],
         on_received: Callable[[], None],
-        connections: "set[InboundConnection]",
+        connections: "OrderedSet[InboundConnection]",
         worker: StreamWorker,
         *,
         quota: ClientQuota,
@@ -205,7 +205,7 @@ class InboundConnection(asyncio.Protocol):
     def _process(self, data: bytes) -> None:
         if self._stream is None or self._stream.is_finished or self._transport is None:
             return
-        response = self._stream.receive(data, time.monotonic())
+        response = self._stream.receive(data, runtime.monotonic())
         if response:
             self._metrics.memberlist_tcp_sent.inc(len(response))
             self._transport.write(response)
@@ -233,7 +233,7 @@ class InboundConnection(asyncio.Protocol):
         if self._timeout_handle is not None:
             self._timeout_handle.cancel()
         if self._stream is not None and not self._stream.is_finished:
-            self._stream.on_connection_lost(time.monotonic())
+            self._stream.on_connection_lost(runtime.monotonic())
             self._on_received()
         if self._stream is not None and not self._is_working:
             self._stream.parser.close()
@@ -255,7 +255,7 @@ class _OutboundConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_working:
             return
-        self._stream.receive(data, time.monotonic())
+        self._stream.receive(data, runtime.monotonic())
         if not self._stream.is_finished and self._stream.parser.has_work:
             self._is_working = self._worker.submit(self._stream.parser, self._stream.destination[0], self._on_work_done)
             if not self._is_working:
@@ -289,7 +289,7 @@ async def run_stream(
     if allowed is not None and not allowed.contains(host):
         stream.fail(f"{host} is not in the allowed CIDRs")
         return
-    started_at = time.monotonic()
+    started_at = runtime.monotonic()
     address = join_host_port(host, port)
     try:
         async with asyncio.timeout(stream.timeout):
@@ -300,7 +300,7 @@ async def run_stream(
         reason = os.strerror(error.errno).lower() if error.errno else describe_error(error)
         stream.fail(f"dial tcp {address}: connect: {reason}")
     if stream.is_push_pull:
-        metrics.memberlist_push_pull_node.observe(time.monotonic() - started_at)
+        metrics.memberlist_push_pull_node.observe(runtime.monotonic() - started_at)
 
 
 async def _connect(stream: OutboundStream, host: str, port: int, worker: StreamWorker, metrics: Metrics) -> None:

@@ -5,12 +5,11 @@ most a third of the interpreter's time. One stream is processed at a time, and o
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Final
 
 from discovery.gossip.streams import StreamParser
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, runtime
 
 _MAX_WAITING: Final = 16
 _MAX_STEP_SECONDS: Final = 0.002
@@ -50,9 +49,9 @@ class StreamWorker:
 
 
 def _work(parser: StreamParser) -> None:
-    started = time.thread_time()
+    started = runtime.thread_time()
     for _ in parser.work():
-        elapsed = time.thread_time() - started
+        elapsed = runtime.thread_time() - started
         if elapsed >= _MAX_STEP_SECONDS:
-            time.sleep(elapsed * _PAUSE_FACTOR)
-            started = time.thread_time()
+            runtime.sleep(elapsed * _PAUSE_FACTOR)
+            started = runtime.thread_time()

@@ -2,7 +2,6 @@
 
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,7 +21,7 @@ from discovery.model.records import DirEntry
 from discovery.model.requests import Empty, QueryOptions
 from discovery.model.server_members import ALIVE, Member, ServerMember, find_servers
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
@@ -136,10 +135,10 @@ class GroupContext:
 
     async def propose(self, command: Any, duration: Sample | None = None) -> Any:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         result = await self.replica.propose(command)
         if duration is not None:
-            duration.observe(time.monotonic() - started)
+            duration.observe(runtime.monotonic() - started)
         if isinstance(result, DiscoveryError):
             raise result
         return result
@@ -223,7 +222,7 @@ def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:
 
 
 async def _measure(handler: Callable[[Any], Awaitable[T]], duration: Sample, request: Any) -> T:
-    started = time.monotonic()
+    started = runtime.monotonic()
     reply = await handler(request)
-    duration.observe(time.monotonic() - started)
+    duration.observe(runtime.monotonic() - started)
     return reply

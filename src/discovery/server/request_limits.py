@@ -5,7 +5,6 @@ The server's own requests are not limited: without them, the cluster would lose 
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterable, Callable
 from typing import Any, Final
 
@@ -14,7 +13,7 @@ from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, Watch
 from discovery.model.errors import DiscoveryError, RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit, TokenBucket
-from discovery.tasks import client_address, is_request_counted
+from discovery.tasks import client_address, is_request_counted, runtime
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -60,7 +59,7 @@ class RequestLimits:
             self._reset(options)
 
     def _reset(self, options: sections.RequestLimits) -> None:
-        now = time.monotonic()
+        now = runtime.monotonic()
         self._options = options
         self.is_enabled = options.mode != "disabled"
         self._reads = _SharedRate(options.read_rate, now)
@@ -74,13 +73,13 @@ class RequestLimits:
     def try_acquire(self, address: str, *, write: bool) -> bool:
         """Count a request of the fast path (`model.delegate.RequestLimit`)."""
         if self._options.mode == "enforcing":
-            return (self._writes if write else self._reads).try_acquire_unreserved(address, time.monotonic())
+            return (self._writes if write else self._reads).try_acquire_unreserved(address, runtime.monotonic())
         if self.is_enabled:
             self._count("HTTP", address, write=write, is_leader=False)
         return True
 
     def _count(self, method: str, address: str | None, *, write: bool, is_leader: bool) -> None:
-        if (self._writes if write else self._reads).try_acquire(address, time.monotonic()):
+        if (self._writes if write else self._reads).try_acquire(address, runtime.monotonic()):
             return
         self._exceeded.inc()
         setting = f"limits.request_limits.{'write' if write else 'read'}_rate"
@@ -92,7 +91,7 @@ class RequestLimits:
 
 async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) -> int:
     """Let `count` requests from `address` wait until their client is within the limit. Return how many may be executed."""
-    now = time.monotonic()
+    now = runtime.monotonic()
     waits = [wait for _ in range(count) if (wait := limit.reserve(address, now)) is not None]
     if waits and waits[-1] > 0:
         await asyncio.sleep(waits[-1])

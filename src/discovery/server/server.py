@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import random
-import time
 from collections.abc import AsyncIterable, Callable
 from functools import cached_property, partial
 from ipaddress import ip_address
@@ -18,7 +17,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
-from discovery.tasks import keep_running
+from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
@@ -217,8 +216,8 @@ class Server:
             self.store,
             options.access,
             datacenter=options.datacenter,
-            log=DecisionLog(time.time),
-            uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, self._log),
+            log=DecisionLog(runtime.time),
+            uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
             is_state_outdated=self._are_tokens_outdated,
             primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),

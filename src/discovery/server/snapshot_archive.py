@@ -2,8 +2,6 @@
 
 import asyncio
 import os
-import time
-import uuid
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -20,7 +18,7 @@ from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.store import StateStore
 from discovery.storage.archive_file import ArchiveFile, require_space
-from discovery.tasks import MinimumRate, run_in_steps
+from discovery.tasks import MinimumRate, run_in_steps, runtime
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
@@ -88,7 +86,7 @@ class ArchiveReceiver:
 
     def _create_file(self) -> tuple[ArchiveFile, BinaryIO]:
         """Return both ends of a file without a name, so that not even a crash leaves it behind."""
-        writer = ArchiveFile(self._directory / f"restore-{uuid.uuid4()}.tmp")
+        writer = ArchiveFile(self._directory / f"restore-{runtime.create_uuid()}.tmp")
         try:
             return writer, writer.path.open("rb")
         finally:
@@ -179,12 +177,12 @@ class SnapshotArchive:
 
         Raises `RequestFailed`.
         """
-        deadline = time.monotonic() + _MOVE_WAIT_SECONDS
+        deadline = runtime.monotonic() + _MOVE_WAIT_SECONDS
         while True:
             try:
                 return await self._try_to_save(sink)
             except Moved as error:
-                if time.monotonic() > deadline:
+                if runtime.monotonic() > deadline:
                     raise RequestFailed(f"{error}; tried for {_MOVE_WAIT_SECONDS:g} s") from None
             await asyncio.sleep(_MOVE_RETRY_SECONDS)
 
@@ -260,7 +258,7 @@ def _describe(position: SnapshotMeta, index: int, size: int) -> archive.ArchiveM
     ]
     return archive.ArchiveMeta(
         version=archive.VERSION,
-        id=f"{position.term}-{index}-{int(time.time() * 1000)}",
+        id=f"{position.term}-{index}-{int(runtime.time() * 1000)}",
         index=index,
         term=position.term,
         peers=None,

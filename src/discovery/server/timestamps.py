@@ -1,13 +1,14 @@
 """Time for commands. The state machine has no clock, so the leader writes the time into the log."""
 
 import functools
-import time
 from datetime import UTC, datetime
+
+from discovery.tasks import runtime
 
 
 def current_time() -> str:
     """Return the time in seconds, in the format of RFC 3339."""
-    return _format(int(time.time()))
+    return _format(int(runtime.time()))
 
 
 @functools.lru_cache(maxsize=1)

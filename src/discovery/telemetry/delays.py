@@ -1,9 +1,10 @@
 """Records from which the log explains a slow request. Times are seconds of the monotonic clock."""
 
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
+
+from discovery.tasks import runtime
 
 SLOW_SECONDS: Final = 1.0
 """Duration above which a request is logged."""
@@ -43,7 +44,7 @@ class Delays:
     def track(self, operation: int | None) -> None:
         """Record the number of the operation that is waiting now, or None. A new number starts a new period."""
         if operation != self._operation:
-            now = time.monotonic()
+            now = runtime.monotonic()
             if self._operation is not None:
                 self.add(self._started, now)
             self._operation, self._started = operation, now

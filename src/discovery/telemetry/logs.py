@@ -25,6 +25,8 @@ from typing import Final, TextIO
 
 import msgspec
 
+from discovery.tasks import runtime
+
 TRACE: Final = 5
 _LEVELS: Final = {
     "TRACE": TRACE,
@@ -152,7 +154,7 @@ class LogFile(logging.Handler):
         self._open_next()
 
     def _open_next(self) -> None:
-        now = time.time_ns()
+        now = runtime.time_ns()
         path = self._folder / f"{self._stem}{now}{self._suffix}"
         self._file = _open_log(path, self._permissions)
         self._opened_at = now / 1e9
@@ -318,7 +320,7 @@ class Logs(logging.Handler):
 
     def _warn_of_failure(self, output: str, error: Exception) -> None:
         """Tell the other outputs. The code that logs must continue, whatever happens to its line."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         if output not in self._warned_at or now - self._warned_at[output] >= _WARNING_PAUSE_SECONDS:
             self._warned_at[output] = now
             _log.warning("log output fails and may lose lines, will keep trying", extra=fields(output=output, error=error))

@@ -17,6 +17,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from discovery.tasks import runtime
+
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample
 from .process_memory import read_memory_limit, read_resident_bytes
@@ -118,7 +120,7 @@ class Metrics:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the first window."""
-        self._schedule(loop, loop.time() + WINDOW - time.time() % WINDOW)
+        self._schedule(loop, loop.time() + WINDOW - runtime.time() % WINDOW)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -452,7 +454,7 @@ class Metrics:
                 elif instrument.finished.count:
                     target = samples if isinstance(instrument, Sample) else counters
                     target.append(_window_json(name, labels, instrument))
-        begin = time.time() // WINDOW * WINDOW - WINDOW
+        begin = runtime.time() // WINDOW * WINDOW - WINDOW
         stamp = time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC", time.gmtime(begin))
         return {"Timestamp": stamp, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": samples}
 

@@ -1,8 +1,9 @@
 """Rate-limited logging of events that remote hosts or an outage can trigger repeatedly."""
 
 import logging
-import time
 from typing import Final
+
+from discovery.tasks import runtime
 
 from .logs import fields
 
@@ -20,7 +21,7 @@ class RateLimitedLog:
         self._log = log
         self._debt = PAUSE * (burst - 1)
         """Time in seconds by which the lines may be ahead of their usual distance."""
-        self._events: dict[str, tuple[float, int]] = {}
+        self._events = runtime.PerRuntime[dict[str, tuple[float, int]]](dict)
         """Time of the next line without a burst, and number of suppressed lines, by event."""
 
     def warning(self, event: str, **values: object) -> None:
@@ -37,12 +38,12 @@ class RateLimitedLog:
 
     def log(self, level: int, event: str, **values: object) -> None:
         """Like `warning`, at any level."""
-        now = time.monotonic()
-        next_at, suppressed = self._events.get(event, (0.0, 0))
+        now, events = runtime.monotonic(), self._events.get()
+        next_at, suppressed = events.get(event, (0.0, 0))
         if now < next_at - self._debt:
-            self._events[event] = next_at, suppressed + 1
+            events[event] = next_at, suppressed + 1
             return
-        self._events[event] = max(now, next_at) + PAUSE, 0
+        events[event] = max(now, next_at) + PAUSE, 0
         if suppressed:
             values["suppressed"] = suppressed
         self._log.log(level, event, extra=fields(**values))

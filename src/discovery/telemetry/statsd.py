@@ -10,9 +10,10 @@ import logging
 import math
 import re
 import socket
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
+
+from discovery.tasks import runtime
 
 from .instruments import Counter, Gauge, Instrument, Sample
 from .logs import fields
@@ -101,8 +102,8 @@ async def export_metrics(metrics: Metrics, protocol: str, address: tuple[str, in
             with await _connect(address, socket.SOCK_STREAM if protocol == "statsite" else socket.SOCK_DGRAM) as connection:
                 await _send_periodically(encoder, connection)
         except (OSError, UnicodeError) as error:
-            if time.monotonic() >= next_warning:
-                next_warning = time.monotonic() + _WARNING_INTERVAL_SECONDS
+            if runtime.monotonic() >= next_warning:
+                next_warning = runtime.monotonic() + _WARNING_INTERVAL_SECONDS
                 details = fields(collector=protocol, retry_seconds=_INTERVAL_SECONDS, error=error)
                 _log.warning("metrics not sent, will retry", extra=details)
         await asyncio.sleep(_INTERVAL_SECONDS)

@@ -4,13 +4,13 @@ import asyncio
 import math
 import socket
 import ssl
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.identifiers import split_child_address
+from discovery.tasks import runtime
 
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
 from .connection_types import CHILD_PROCESS, TLS, TLS_INSECURE
@@ -64,9 +64,9 @@ class Dialer:
 
     async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
-        self._fastest_seconds.put(address, min(time.monotonic() - started, self._fastest_seconds.get(address, math.inf)))
+        self._fastest_seconds.put(address, min(runtime.monotonic() - started, self._fastest_seconds.get(address, math.inf)))
         connection.transport.write(bytes([type_byte]))
         return connection
 

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
-from discovery.tasks import BackgroundTasks, cancel_task, keep_running, start_task
+from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -112,7 +112,7 @@ class Listener:
         self._limited_log = RateLimitedLog(log, burst=_LOGGED_AT_ONCE)
         self._slots: dict[str, dict[_Slot, None]] = {}
         """Connections by IP address, oldest first."""
-        self._connections: set[Connection] = set()
+        self._connections: OrderedSet[Connection] = OrderedSet()
         self._tasks = BackgroundTasks()
         self._socket: socket.socket | None = None
 

@@ -15,13 +15,13 @@ Source: Consul documentation, agent encryption with TLS.
 """
 
 import ssl
-import time
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery.model.bounded_map import BoundedMap
+from discovery.tasks import runtime
 
 from .tls_handshake import (
     AlertingContext,
@@ -162,11 +162,11 @@ class Tls:
         if failure is None:
             self._failures.pop(host)
         else:
-            self._failures.put(host, (time.monotonic(), failure))
+            self._failures.put(host, (runtime.monotonic(), failure))
 
     def describe_failures(self) -> dict[str, str]:
         """Return the errors of recent incoming handshakes by IP address, for `doctor`."""
-        oldest = time.monotonic() - _FAILURE_SECONDS
+        oldest = runtime.monotonic() - _FAILURE_SECONDS
         return {host: failure.describe(host) for host, (failed_at, failure) in self._failures.items() if failed_at > oldest}
 
     def reload(self, options: TlsOptions) -> None:

@@ -29,7 +29,7 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    monkeypatch.setattr(leader_module, "time", clock := Clock())
+    monkeypatch.setattr(leader_module, "runtime", clock := Clock())
     return clock
 
 

@@ -1,7 +1,6 @@
 """`acl token`, `policy` and `role`: objects of the access control lists."""
 
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -29,6 +28,7 @@ from discovery.config.read import SourceText, parse
 from discovery.config.tree import ConfigError, to_python
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
+from discovery.tasks import runtime
 
 _UUID_LENGTH: Final = 36
 _APPEND: Final = "append-"
@@ -139,7 +139,7 @@ def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID
 
 def _select_unused(client: Client, tokens: list[dict[str, Any]], age: Duration) -> list[dict[str, Any]]:
     """Return the tokens that are older than `age` and were not used since, in any datacenter."""
-    limit = time.time() - age.seconds
+    limit = runtime.time() - age.seconds
     used: set[str] = set()
     for datacenter in client.get("/v1/catalog/datacenters").json():
         record = client.get("/v1/internal/acl/token-use", {"dc": datacenter}).json()

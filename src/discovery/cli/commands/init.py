@@ -7,7 +7,6 @@ it creates what is missing, with the same authority and secrets. It prepares all
 import ipaddress
 import os
 import re
-import uuid
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -40,6 +39,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.recommended import Cluster, format_configuration, format_https_address, format_prometheus, format_secrets
 from discovery.cli.values import read_file
+from discovery.tasks import runtime
 
 _OPERATOR: Final = "operator"
 _PROMETHEUS: Final = "prometheus"
@@ -104,7 +104,7 @@ def _init(args: Arguments) -> None:
         address = host if is_ip(host) else ""
         name = "" if address or host == SHARED_CLIENT else host
         files |= create_tls_files(cluster, authority, host, role, args.number("days"))
-        files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, str(uuid.uuid4())).encode()
+        files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, runtime.create_uuid()).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
     for folder in (_OPERATOR, _PROMETHEUS):
         files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == _OPERATOR)
@@ -196,7 +196,7 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
     """Return the secrets and the authority in this directory, and the files for those that had to be created."""
     if former is None:
-        tokens = {name: str(uuid.uuid4()) for name in _TOKENS}
+        tokens = {name: runtime.create_uuid() for name in _TOKENS}
         record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), tokens, cluster.config_dir, cluster.backup_dir)
     else:
         record = msgspec.structs.replace(former, config_dir=cluster.config_dir, backup_dir=cluster.backup_dir)

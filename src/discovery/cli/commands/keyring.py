@@ -1,7 +1,6 @@
 """`keygen` and `keyring`: gossip encryption keys."""
 
 import base64
-import secrets
 from typing import Any, Final
 
 from discovery.cli.action import Action
@@ -13,6 +12,7 @@ from discovery.cli.output import FORMAT, get_status, is_json, print_json, print_
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.records import SERF_CHECK_ID
+from discovery.tasks import runtime
 
 _KEY_BYTES: Final = 32
 _MAX_RELAYS: Final = 5
@@ -41,7 +41,7 @@ def _find_failed_members(client: Client) -> list[str]:
 
 
 def _create_key() -> str:
-    return base64.b64encode(secrets.token_bytes(_KEY_BYTES)).decode()
+    return base64.b64encode(runtime.create_secret(_KEY_BYTES)).decode()
 
 
 def _generate_key(args: Arguments) -> None:

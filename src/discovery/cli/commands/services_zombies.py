@@ -19,6 +19,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.model.identifiers import join_host_port
 from discovery.storage.files import atomic_write
+from discovery.tasks import runtime
 
 SERF_CHECK: Final = "serfHealth"
 _CRITICAL: Final = "critical"
@@ -162,7 +163,7 @@ def _find_long_critical_checks(
     If the catalog does not contain the time at which a check became critical, the results of earlier calls in the state file are
     used. Without a state file, this function watches the checks for `limit` seconds.
     """
-    now = time.time()
+    now = runtime.time()
     critical_since = find_critical_since(entries)
     if critical_since is not None:
         return {check for check, since in critical_since.items() if now - since >= limit}

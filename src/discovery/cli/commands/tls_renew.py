@@ -28,6 +28,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.model.certificate_roles import is_authority
+from discovery.tasks import runtime
 
 _PEM_SUFFIXES: Final = (".pem", ".crt", ".cer", ".cert")
 _BUNDLE_SUFFIXES: Final = (".p12", ".pfx")
@@ -40,7 +41,7 @@ def _renew(args: Arguments) -> None:
     authority = load_authority(args.text("ca"), args.text("key"))
     certificates = {path: _read_certificate(path) for path in paths}
     limit = args.number("expires-within")
-    latest = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=limit)
+    latest = runtime.now() + datetime.timedelta(days=limit)
     due = {path: former for path, former in certificates.items() if not limit or former.not_valid_after_utc <= latest}
     renewed = {path: _sign_again(former, authority, args.number("days")) for path, former in due.items()}
     files = {Path(path): encode_certificate(certificate) for path, certificate in renewed.items()}

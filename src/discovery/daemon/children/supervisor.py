@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -14,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.tasks import start_task
+from discovery.tasks import runtime, start_task
 from discovery.telemetry import Counter, fields
 
 from .channel import Channel, LogLine
@@ -57,12 +56,12 @@ class Supervisor:
         """Keep the process running. When this is cancelled, end the process and wait for that."""
         pause = _FIRST_PAUSE_SECONDS
         while True:
-            started = time.monotonic()
+            started = runtime.monotonic()
             try:
                 reason = _describe_status(await self._run_once())
             except OSError as error:
                 reason = f"it cannot be started: {error}"
-            if time.monotonic() - started > _STABLE_SECONDS:
+            if runtime.monotonic() - started > _STABLE_SECONDS:
                 pause = _FIRST_PAUSE_SECONDS
             restarts.inc()
             _log.error("child process ended, will restart", extra=fields(process=self._name, reason=reason, retry_seconds=pause))

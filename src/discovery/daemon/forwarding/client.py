@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
@@ -32,7 +31,7 @@ from discovery.model.server_members import (
     find_servers,
     parse_server,
 )
-from discovery.tasks import keep_running, start_task
+from discovery.tasks import keep_running, runtime, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
@@ -85,7 +84,7 @@ class ClientMode:
         self._rng = rng
         self._on_new_server = on_new_server
         limits = options.limits
-        self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, time.monotonic())
+        self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, runtime.monotonic())
         self.dialer = Dialer(tls)
         self._pool = RpcPool(self.dialer)
         self._servers = ServerList(rng)
@@ -102,7 +101,7 @@ class ClientMode:
             datacenter=options.datacenter,
             read=self._read_permissions,
             wait=self._wait_for_permissions,
-            clock=time.monotonic,
+            clock=runtime.monotonic,
         )
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         self._rebalancing: asyncio.Task[None] | None = None
@@ -282,7 +281,7 @@ class ClientMode:
     def _admit_one(self) -> bool:
         """Count a call to a server, and return whether the rate limit allows it."""
         self._metrics.client_rpc.inc()
-        is_allowed = self._rate_limit.try_acquire(time.monotonic())
+        is_allowed = self._rate_limit.try_acquire(runtime.monotonic())
         if not is_allowed:
             self._metrics.client_rpc_exceeded.inc()
         return is_allowed
@@ -297,7 +296,7 @@ class ClientMode:
 
     def _admit(self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
         """Count requests. Return those within the rate limit, and an error for each of the following ones."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
         self._metrics.client_rpc.inc_many(1.0, len(requests))
         self._metrics.client_rpc_exceeded.inc_many(1.0, len(requests) - len(admitted))

@@ -8,7 +8,6 @@ that no server has returned before.
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -21,7 +20,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running
+from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
 
@@ -73,8 +72,8 @@ class ClientIdentityResolver:
         datacenter: str,
         read: ReadPermissions,
         wait: ReadPermissions,
-        clock: Callable[[], float] = time.monotonic,
-        wall_clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = runtime.monotonic,
+        wall_clock: Callable[[], float] = runtime.time,
     ) -> None:
         self.enabled = options.enabled
         self.own_decisions = DecisionLog(wall_clock)
@@ -86,7 +85,7 @@ class ClientIdentityResolver:
         self._wall_clock = wall_clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
-        self._listeners: dict[str, set[Callable[[], None]]] = {}
+        self._listeners: dict[str, OrderedSet[Callable[[], None]]] = {}
         self._lookups: dict[str, asyncio.Task[Identity]] = {}
         self._tasks = BackgroundTasks()
         self._last_error = ""
@@ -119,7 +118,7 @@ class ClientIdentityResolver:
         return self._decide(known)
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
-        listeners = self._listeners.setdefault(secret, set())
+        listeners = self._listeners.setdefault(secret, OrderedSet())
         listeners.add(callback)
 
         def cancel() -> None:

@@ -11,7 +11,6 @@ import asyncio
 import logging
 import math
 import random
-import time
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -36,7 +35,7 @@ from discovery.model.records import CheckServiceNode
 from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
 from discovery.state.lookup import narrow_instances
 from discovery.state.watches import Watches
-from discovery.tasks import BackgroundTasks, cancel_task, get_scheduler, in_batches, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, get_scheduler, in_batches, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
 
@@ -111,7 +110,7 @@ class _View:
         self._keys: list[tuple[str, str]] = []
         self.status: ServiceUpdate | None = None
         """Last update without its instances. None: the view has no server."""
-        self.received_at = self.used_at = time.monotonic()
+        self.received_at = self.used_at = runtime.monotonic()
         self.waiting = 0
         self.is_ended = False
         self.task: asyncio.Task[None] | None = None
@@ -141,7 +140,7 @@ class _View:
             raise ViewInvalid("the server cannot continue at the index of the view")
         before = self._describe()
         self._keys, self.instances = keys, instances
-        self.index, self.cursor, self.received_at = update.index, update.cursor, time.monotonic()
+        self.index, self.cursor, self.received_at = update.index, update.cursor, runtime.monotonic()
         self.status = replace(update, nodes=[], removed=[])
         return self._describe() != before
 
@@ -157,7 +156,7 @@ class _View:
         return self.index, self.has_leader(), self.status and (self.status.known_leader, self.status.results_filtered_by_acls)
 
     def count_unused_seconds(self) -> float:
-        return 0.0 if self.waiting else time.monotonic() - self.used_at
+        return 0.0 if self.waiting else runtime.monotonic() - self.used_at
 
 
 def _locate(keys: list[tuple[str, str]], key: tuple[str, str]) -> tuple[int, bool]:
@@ -233,7 +232,7 @@ class Views:
 
     async def _find_view(self, request: ServiceSpecificRequest) -> tuple[_View, Identity] | None:
         """Return the view for a request, and the identity of its token. Start the view if the service is watched."""
-        service, now = self._find_service(request), time.monotonic()
+        service, now = self._find_service(request), runtime.monotonic()
         is_watched = request.min_query_index > 0 or now - service.found_at < REPEAT_SECONDS
         may_start = is_watched and now >= max(self._retry_at, service.retry_at)
         if not (may_start or self._views):
@@ -288,7 +287,7 @@ class Views:
         wait = draw_wait(
             request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
         )
-        deadline, unusable_since = time.monotonic() + wait, math.inf
+        deadline, unusable_since = runtime.monotonic() + wait, math.inf
         woken, token_changed = asyncio.Event(), asyncio.Event()
 
         def on_token_changed() -> None:
@@ -300,7 +299,7 @@ class Views:
             view.waiting += 1
             stack.callback(_stop_waiting, view)
             while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
-                now, until = time.monotonic(), deadline
+                now, until = runtime.monotonic(), deadline
                 if self._can_answer(view, request, identity):
                     unusable_since = math.inf
                     is_over = now >= deadline and view.index == min_index and not view.key.datacenter
@@ -317,7 +316,7 @@ class Views:
         # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
         if token_changed.is_set() or (view.is_ended and view.index):
             return 1
-        return max(1, int(min(deadline - time.monotonic(), request.max_query_time / 1e9 or math.inf) * 1e9))
+        return max(1, int(min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf) * 1e9))
 
     async def _wait_for_change(self, view: _View, woken: asyncio.Event, seconds: float) -> None:
         watch = self._watches.watch([view.topic])
@@ -350,7 +349,7 @@ class Views:
         self._metrics.client_view_reads.inc()
         reply = ViewReply(
             index=view.index,
-            last_contact=status.last_contact + int((time.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
+            last_contact=status.last_contact + int((runtime.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
             known_leader=status.known_leader,
             consistency_level="stale" if request.allow_stale else "leader",
             results_filtered_by_acls=is_filtered,
@@ -372,7 +371,7 @@ class Views:
             service.index = 0
         self._record_index(service, reply.index)
         if request.allow_stale and reply.nodes:
-            service.found_at = time.monotonic()
+            service.found_at = runtime.monotonic()
         return WatchedReply(reply)
 
     def _record_index(self, service: _Service, index: int) -> None:
@@ -420,7 +419,7 @@ class Views:
         try:
             failures = 0
             while True:
-                started = time.monotonic()
+                started = runtime.monotonic()
                 try:
                     await self._receive(view)
                 except DiscoveryError as error:
@@ -444,13 +443,13 @@ class Views:
         """Handle the end of a subscription. Return whether the view remains."""
         _log.debug("subscription ended", extra=fields(service=view.key.name, error=error))
         if is_unknown_method(error):
-            self._retry_at = max(self._retry_at, time.monotonic() + RETRY_SECONDS)
+            self._retry_at = max(self._retry_at, runtime.monotonic() + RETRY_SECONDS)
         elif isinstance(error, ViewInvalid) or is_refusal(error):
             pass
         elif view.index:
             return True
         else:
-            self._find_service(view.request).retry_at = time.monotonic() + self._rng.uniform(0, SPREAD_SECONDS)
+            self._find_service(view.request).retry_at = runtime.monotonic() + self._rng.uniform(0, SPREAD_SECONDS)
         return False
 
     async def _receive(self, view: _View) -> None:
@@ -492,7 +491,7 @@ class Views:
                     "the views of this agent have too many instances, queries for this service go to the servers",
                     extra=fields(service=view.key.name, limit=MAX_INSTANCES),
                 )
-                self._find_service(view.request).retry_at = time.monotonic() + RETRY_SECONDS
+                self._find_service(view.request).retry_at = runtime.monotonic() + RETRY_SECONDS
                 return False
         return True
 
@@ -503,4 +502,4 @@ def _is_narrowed(request: ServiceSpecificRequest) -> bool:
 
 def _stop_waiting(view: _View) -> None:
     view.waiting -= 1
-    view.used_at = time.monotonic()
+    view.used_at = runtime.monotonic()

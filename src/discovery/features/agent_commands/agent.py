@@ -1,7 +1,6 @@
 """Execution of the commands that reach this agent through the servers. `model.agent_commands` describes the steps."""
 
 import logging
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -14,7 +13,7 @@ from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
-from discovery.tasks import Pacing, follow
+from discovery.tasks import Pacing, follow, runtime
 from discovery.telemetry import fields
 
 from . import schema as a
@@ -83,14 +82,14 @@ class CommandReceiver:
 
     async def _take(self) -> None:
         # The time of the call counts towards the age, because the reply may have been delayed.
-        started = time.monotonic()
+        started = runtime.monotonic()
         reply = await self._call(AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._agent.tokens.node_token))
         for taken in reply.commands:
             self._agent.tasks.spawn(self._execute_and_report(taken.stored, started + taken.remaining_seconds))
 
     async def _execute_and_report(self, stored: a.StoredCommand, deadline: float) -> None:
         try:
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 raise DiscoveryError("The command reached its agent too late and was not executed. Try again.", status=504)
             a.validate_command(stored.command)
             if setting := find_remote_refusal(self._agent.options, *_find_path(stored.command)):

@@ -2,8 +2,6 @@
 
 import asyncio
 import contextlib
-import time
-import uuid
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,6 +15,7 @@ from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.blocking_queries import BlockingQueries
+from discovery.tasks import runtime
 
 from . import schema as a
 from .state import State as CommandState
@@ -29,7 +28,7 @@ class _PendingCommand:
 
     def __init__(self, node: str) -> None:
         self.node = node
-        self.deadline = time.monotonic() + a.MAX_AGE_SECONDS
+        self.deadline = runtime.monotonic() + a.MAX_AGE_SECONDS
         self.is_taken = False
         self.result: asyncio.Future[a.CommandResult] = asyncio.get_running_loop().create_future()
 
@@ -72,13 +71,13 @@ class _Commands:
             return a.CommandResult(error=error.text, status=error.status)
         if len(self._pending) >= _MAX_PENDING:
             return a.CommandResult(error=f"{_MAX_PENDING} commands are waiting for their agents, try again later", status=429)
-        row = a.StoredCommand(id=str(uuid.uuid4()), node=fold(request.node), command=request.command, owner=request.owner)
+        row = a.StoredCommand(id=runtime.create_uuid(), node=fold(request.node), command=request.command, owner=request.owner)
         abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
         try:
             await self._replica.propose(a.AgentCommandChange(abandoned, row))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pending.deadline - time.monotonic()):
+                async with asyncio.timeout(pending.deadline - runtime.monotonic()):
                     return await pending.result
             return a.CommandResult(error=pending.describe_timeout(), status=504)
         finally:
@@ -117,7 +116,7 @@ class _Commands:
             pending = self._pending.get(row.id)
             if pending is not None and not pending.is_taken:
                 pending.is_taken = True
-                taken.append(a.TakenCommand(stored=row, remaining_seconds=pending.deadline - time.monotonic()))
+                taken.append(a.TakenCommand(stored=row, remaining_seconds=pending.deadline - runtime.monotonic()))
         return a.TakenCommands(commands=taken)
 
     async def report(self, request: a.ReportRequest) -> Empty:

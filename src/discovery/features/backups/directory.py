@@ -1,6 +1,5 @@
 """Backup files of one server. All operations block, and raise `OSError`."""
 
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -9,6 +8,7 @@ from discovery.model.feature import Schema
 from discovery.state.snapshot import read_rows
 from discovery.storage.archive_file import ArchiveFile
 from discovery.storage.files import fsync_dir, make_directory
+from discovery.tasks import runtime
 from discovery.wire import archive
 
 _TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
@@ -43,7 +43,7 @@ class BackupDirectory:
 
     def add(self, file: ArchiveFile) -> BackupFile:
         """Store an archive durably. Raises `RequestFailed` if the written file is invalid, and then leaves no file."""
-        path = self._path / f"{self._owner}-{datetime.now(UTC):{_TIME_FORMAT}}.snap"
+        path = self._path / f"{self._owner}-{runtime.now():{_TIME_FORMAT}}.snap"
         try:
             file.finish()
             _verify(self._schema, file.path)

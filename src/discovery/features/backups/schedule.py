@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
@@ -15,6 +14,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.requests import QueryMeta
 from discovery.storage.archive_file import ArchiveFile
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
 
 from . import CONSECUTIVE_FAILURES, LAST_SAVED, OVERDUE_SECONDS, SIZE_BYTES
@@ -57,15 +57,15 @@ class BackupSchedule:
         self._metrics = metrics
         self._is_current = is_current
         self._save = save
-        self._due_at = time.monotonic()
-        metrics.gauge(OVERDUE_SECONDS).read = lambda: max(0.0, time.monotonic() - self._due_at)
+        self._due_at = runtime.monotonic()
+        metrics.gauge(OVERDUE_SECONDS).read = lambda: max(0.0, runtime.monotonic() - self._due_at)
         metrics.gauge(CONSECUTIVE_FAILURES).set(0)
 
     async def run(self) -> None:
         """Make backups until cancelled."""
         await self._resume()
         while True:
-            await asyncio.sleep(self._due_at - time.monotonic())
+            await asyncio.sleep(self._due_at - runtime.monotonic())
             try:
                 await self._back_up()
             except (OSError, DiscoveryError) as error:
@@ -82,7 +82,7 @@ class BackupSchedule:
             _log.warning("earlier backups cannot be read, making a new one", extra=fields(error=error))
             return
         if newest is not None:
-            self._record(newest, age_seconds=max(0.0, time.time() - newest.saved_at))
+            self._record(newest, age_seconds=max(0.0, runtime.time() - newest.saved_at))
 
     async def _back_up(self) -> None:
         await self._wait_until_current()
@@ -138,7 +138,7 @@ class BackupSchedule:
         return False
 
     def _record(self, file: BackupFile, *, age_seconds: float) -> None:
-        self._due_at = time.monotonic() - age_seconds + self._options.interval
+        self._due_at = runtime.monotonic() - age_seconds + self._options.interval
         self._metrics.gauge(LAST_SAVED).set(file.saved_at)
         self._metrics.gauge(SIZE_BYTES).set(file.size_bytes)
 

@@ -5,7 +5,6 @@ import ipaddress
 import logging
 import math
 import random
-import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
@@ -35,7 +34,7 @@ from discovery.model.records import (
     NodeService,
 )
 from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
-from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running
+from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running, runtime
 from discovery.telemetry import fields
 
 from . import RUNNING_CHECKS
@@ -136,7 +135,7 @@ class RunningCheck:
         return is_same_check and (old.spec, old.ping_host) == (target.spec, target.ping_host)
 
     def _record(self, status: str, output: str) -> None:
-        now = time.monotonic()
+        now = runtime.monotonic()
         self.result = Result(status, output)
         self._critical_since = min(self._critical_since, now) if status == CRITICAL else math.inf
         self._critical_seconds = max(now - self._critical_since, 0.0)
@@ -153,7 +152,7 @@ class RunningCheck:
             service = NodeService(id=check.service_id, service=check.service_name)
             return [TxnOp(check=TxnCheckOp("delete-cas", check)), TxnOp(service=TxnServiceOp("delete", check.node, service))]
         status, output = self.result.status, "" if discard_output else self.result.output
-        is_output_due = output != check.output and time.monotonic() - self.written_at >= output_interval_seconds
+        is_output_due = output != check.output and runtime.monotonic() - self.written_at >= output_interval_seconds
         if status == check.status and not is_output_due:
             return []
         return [TxnOp(check=TxnCheckOp("cas", replace(check, status=status, output=output)))]
@@ -232,7 +231,7 @@ class ExternalMonitor:
 
     def _warn(self, event: str, **values: object) -> None:
         """Log a lasting problem, unless it was logged recently."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         if now - self._warned_at.get(event, -math.inf) >= _WARNING_PAUSE_SECONDS:
             self._warned_at[event] = now
             _log.warning(event, extra=fields(**values))
@@ -362,6 +361,6 @@ class ExternalMonitor:
             running.result = None
             _log.info("external service deregistered, its check was critical for too long", extra=fields(**values))
         elif reply.results and (written := reply.results[0].check):
-            running.target, running.written_at = running.target._replace(check=written), time.monotonic()
+            running.target, running.written_at = running.target._replace(check=written), runtime.monotonic()
             if written.status != check.status:
                 _log.info("external check changed", extra=fields(status=written.status, **values))

@@ -1,7 +1,6 @@
 """Probe that sends ICMP echo requests (RFC 792, RFC 4443). Its outputs are those of consul-esm."""
 
 import asyncio
-import os
 import socket
 import struct
 from typing import Final
@@ -9,6 +8,7 @@ from typing import Final
 from discovery.local.checks.open_connection import DialError, resolve
 from discovery.local.checks.result import Result, critical, passing
 from discovery.model.identifiers import join_host_port
+from discovery.tasks import runtime
 
 _ATTEMPTS: Final = 3
 _TIMEOUT_SECONDS: Final = 1.5
@@ -68,6 +68,6 @@ def _open_socket(family: socket.AddressFamily) -> socket.socket:
 
 def _encode_request(family: socket.AddressFamily) -> bytes:
     """Return an echo request with the checksum of RFC 1071. For IPv6, the kernel replaces the checksum."""
-    kind, payload = _REQUEST_TYPES[family], os.urandom(_PAYLOAD_BYTES)
+    kind, payload = _REQUEST_TYPES[family], runtime.create_secret(_PAYLOAD_BYTES)
     checksum = -int.from_bytes(_HEADER.pack(kind, 0) + payload) % 0xFFFF
     return _HEADER.pack(kind, checksum) + payload

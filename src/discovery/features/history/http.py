@@ -1,7 +1,6 @@
 """`/v1/history/`: recorded changes, from the history of this agent or of a server."""
 
 import re
-import time
 from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
@@ -20,6 +19,7 @@ from discovery.model.go_text import go_quote
 from discovery.model.identifiers import fold
 from discovery.model.records import Record
 from discovery.model.timestamp import Timestamp
+from discovery.tasks import runtime
 
 from . import schema
 from .reading.reader import HistoryReader
@@ -219,7 +219,7 @@ def _parse_time(context: RequestContext, name: str) -> int | None:
             # An unescaped plus sign of the time zone arrives as a space.
             return Timestamp.parse(re.sub(r" (?=\d\d:\d\d$)", "+", text)) // 1000
         if (age := Duration.parse(text, with_days=True)) >= 0:
-            return (time.time_ns() - age) // 1000
+            return (runtime.time_ns() - age) // 1000
     raise InvalidRequest(
         f"Invalid {name}: {go_quote(text)} is neither a time such as 2030-01-31T08:00:00Z nor an age such as 90m or 7d"
     )

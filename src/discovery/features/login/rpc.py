@@ -1,8 +1,6 @@
 """`ACL.AuthMethod*`, `ACL.BindingRule*`, `ACL.Login` and `ACL.Logout`: tokens for credentials of external systems."""
 
 import re
-import time
-import uuid
 from functools import partial
 from typing import Final
 
@@ -23,6 +21,7 @@ from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService, summarize
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES, AccessControl
 from discovery.state.lookup import require_uuid
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from . import schema
@@ -136,7 +135,7 @@ async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
     if not rule.bind_type:
         raise InvalidRequest("Invalid Binding Rule: no BindType is set")
     await check_rule(rule, method)
-    return replace(rule, id=rule.id or str(uuid.uuid4()))
+    return replace(rule, id=rule.id or runtime.create_uuid())
 
 
 async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteRequest) -> bool:
@@ -171,7 +170,7 @@ async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.
         expiration_ttl=method.max_token_ttl,
         **msgspec.structs.asdict(bindings),
     )
-    row = create_token(service.acl, token, time.time_ns(), is_login=True)
+    row = create_token(service.acl, token, runtime.time_ns(), is_login=True)
     (stored,) = await service.server.propose(AclSet(tokens=[row]))
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
     return service.acl.show_token(stored)

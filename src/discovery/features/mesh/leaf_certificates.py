@@ -7,7 +7,6 @@ renewed before it expires and after a change of the root.
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -18,7 +17,7 @@ from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import cancel_task, keep_running, load_module, report_failure, start_task
+from discovery.tasks import cancel_task, keep_running, load_module, report_failure, runtime, start_task
 from discovery.telemetry import fields
 
 from . import LEAF_EXPIRY, LEAF_OVERDUE
@@ -48,7 +47,7 @@ class _Entry:
         self.certificate = certificate
         self.root_id = root_id
         self.renew_at = renew_at
-        self.issued_at = self.used_at = time.monotonic()
+        self.issued_at = self.used_at = runtime.monotonic()
         self.token = ""
         self.changed = asyncio.Event()
         self.renewal: asyncio.Task[None] | None = None
@@ -58,7 +57,7 @@ class LeafCertificates:
     """Certificates by the name of the service. `clock` returns seconds since 1970."""
 
     def __init__(
-        self, delegate: Delegate, cache: ReadCache, datacenter: str, rng: random.Random, clock: Callable[[], float] = time.time
+        self, delegate: Delegate, cache: ReadCache, datacenter: str, rng: random.Random, clock: Callable[[], float] = runtime.time
     ) -> None:
         self._delegate = delegate
         self._cache = cache
@@ -81,11 +80,11 @@ class LeafCertificates:
         is_new = entry is None
         if entry is None:
             entry = await self._create(subject, token)
-        entry.used_at, entry.token = time.monotonic(), token
+        entry.used_at, entry.token = runtime.monotonic(), token
         if 0 < min_index >= entry.certificate.modify_index:
             await _wait_for_change(entry, wait_seconds)
             is_new = True
-        return CachedReply(entry.certificate, None if is_new else int(time.monotonic() - entry.issued_at))
+        return CachedReply(entry.certificate, None if is_new else int(runtime.monotonic() - entry.issued_at))
 
     def seconds_left(self) -> float:
         """Return the time until the first certificate expires, or 0 if there is none."""
@@ -146,7 +145,7 @@ class LeafCertificates:
 
     async def _renew(self, subject: _Subject, entry: _Entry) -> None:
         """Renew a certificate whenever it is due, until it is no longer used."""
-        while time.monotonic() - entry.used_at < UNUSED_SECONDS:
+        while runtime.monotonic() - entry.used_at < UNUSED_SECONDS:
             try:
                 await self._wait_until_due(entry)
                 certificate, entry.root_id = await self._issue(subject, entry.token)
@@ -161,7 +160,7 @@ class LeafCertificates:
                     report_failure("certificate not renewed", error)
                 await asyncio.sleep(delay)
                 continue
-            entry.certificate, entry.issued_at = certificate, time.monotonic()
+            entry.certificate, entry.issued_at = certificate, runtime.monotonic()
             entry.renew_at = choose_renewal_time(certificate, self._rng) / 1e9
             entry.changed.set()
             entry.changed = asyncio.Event()
@@ -185,7 +184,7 @@ class LeafCertificates:
 
 def create_leaf_certificates(api: ApiServices) -> LeafCertificates:
     """Create the certificates of an agent. Pass this function to `ApiServices.share`."""
-    leaves = LeafCertificates(api.delegate, api.cache, api.agent.datacenter, random.Random())
+    leaves = LeafCertificates(api.delegate, api.cache, api.agent.datacenter, runtime.current().rng)
     api.metrics.gauge(LEAF_EXPIRY).read = leaves.seconds_left
     api.metrics.gauge(LEAF_OVERDUE).read = leaves.seconds_overdue
     return leaves

@@ -17,7 +17,6 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from http import HTTPStatus
-from time import perf_counter
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
@@ -35,7 +34,7 @@ from discovery.http.response.reply import date_header, encode_response
 from discovery.http.routes import Route
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, client_address, is_request_counted, start_task
+from discovery.tasks import BackgroundTasks, OrderedSet, client_address, is_request_counted, runtime, start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -111,10 +110,11 @@ class ConnectionFactory:
         self.guard = guard
         self.log = log or RequestLog()
         self.key_requests: KeyRequests | None = None
+        self.clock = runtime.current().clock
         self.parser = RequestParser()
         self.tasks = BackgroundTasks()
         self.aiohttp = LazyServer(IDLE_TIMEOUT_SECONDS, self.tasks)
-        self.connections: set[Connection] = set()
+        self.connections: OrderedSet[Connection] = OrderedSet()
         self.is_stopping = False
 
     def __call__(self) -> "Connection":
@@ -614,14 +614,14 @@ class Connection(BaseConnection):
 
     async def _respond_consistently(self, request: HttpRequest, cache_key: str) -> None:
         """Send the cached response if it is still valid after a quorum has confirmed that the store is current."""
-        started = perf_counter()
+        started = self._shared.clock.perf_counter()
         try:
             confirmed = await self._fast_path.confirm_consistency()
         except BaseException:
             self.close()
             raise
         finally:
-            if (seconds := perf_counter() - started) > SLOW_SECONDS:
+            if (seconds := self._shared.clock.perf_counter() - started) > SLOW_SECONDS:
                 self._shared.log.slow("GET", request.target, self.remote, "read", seconds, seconds)
         cached = self._fast_path.cache.get(cache_key) if confirmed and self._fast_path.is_current(request) else None
         response = None if cached is None else self._fast_path.encode(cached)

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import platform
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -26,7 +25,7 @@ from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
-from discovery.tasks import load_module
+from discovery.tasks import load_module, runtime
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 from discovery.transport.filtering import load_parser
@@ -138,7 +137,7 @@ async def read_host(context: RequestContext) -> Reply:
                 "kernelArch": platform.machine(),
             },
             "Disk": _read_disk_usage(),
-            "CollectionTime": time.time_ns(),
+            "CollectionTime": runtime.time_ns(),
             "Errors": None,
         }
     )

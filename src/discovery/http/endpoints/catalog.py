@@ -1,6 +1,5 @@
 """`/v1/catalog/`: queries for nodes and services, and their registration without an agent."""
 
-import time
 from typing import Final
 
 import msgspec
@@ -34,6 +33,7 @@ from discovery.model.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
+from discovery.tasks import runtime
 from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
 
 from .access import server_decides
@@ -203,7 +203,7 @@ async def deregister_everywhere(context: RequestContext) -> Reply:
     if not body.node or not body.service_id:
         raise InvalidRequest("Must provide Node and ServiceID")
     common = {"datacenter": body.datacenter or context.datacenter, "token": context.token}
-    marker = build_marker(body.node, body.service_id, time.time())
+    marker = build_marker(body.node, body.service_id, runtime.time())
     await context.call(methods.KVS_APPLY, KVSRequest(op="set", dir_ent=marker, **common))
     await context.call(methods.CATALOG_DEREGISTER, DeregisterRequest(node=body.node, service_id=body.service_id, **common))
     return context.boolean_reply(True)

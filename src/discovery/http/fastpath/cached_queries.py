@@ -24,10 +24,11 @@ from discovery.acl.settings import TokenSlots
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
 from discovery.http.response.cache_policy import leader_headers
-from discovery.http.response.reply import date_header
+from discovery.http.response.reply import encode_date_header
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import LeaderContact
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.tasks import runtime
 
 from .response_cache import CachedResponse, ResponseCache, Subscribers
 
@@ -78,6 +79,7 @@ class FastPath(msgspec.Struct):
     permissions: RequestPermissions | None = None
     repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
     """Latest requests by their bytes, while ACLs are enabled: the permissions of a token can change at any time."""
+    clock: runtime.Clock = msgspec.field(default_factory=lambda: runtime.current().clock)
     hits: int = 0
     """Number of requests served from the cache."""
     blocking_queries: int = 0
@@ -116,11 +118,14 @@ class FastPath(msgspec.Struct):
         """Return the complete response with its current headers, or None if its cache policy does not allow to send it."""
         policy = cached.policy
         if not policy.stale:
-            return cached.start + date_header() + cached.rest if policy.consistent or self.holds_lease() else None
+            is_current = policy.consistent or self.holds_lease()
+            return cached.start + encode_date_header(int(self.clock.time())) + cached.rest if is_current else None
         contact = self.leader_contact()
         if contact is None or 0 < policy.max_stale < contact.age:
             return None
-        return cached.start + date_header() + leader_headers(contact.known, contact.age) + cached.rest
+        return (
+            cached.start + encode_date_header(int(self.clock.time())) + leader_headers(contact.known, contact.age) + cached.rest
+        )
 
     def count_hit(self, cached: CachedResponse) -> None:
         self.hits += 1

@@ -13,7 +13,6 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import zip_longest
-from time import perf_counter
 from typing import Final, Protocol
 
 import msgspec
@@ -31,7 +30,7 @@ from discovery.http.response.reply import (
     JSON,
     Reply,
     compress_in_thread,
-    date_header,
+    encode_date_header,
     encode_response,
     gzip,
     is_compressed_in_thread,
@@ -43,7 +42,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import KVS_GET
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
-from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit, get_scheduler
+from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit, get_scheduler, runtime
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import SLOW_SECONDS
 
@@ -131,6 +130,7 @@ class KeyRequests:
         self._datacenter = api.agent.datacenter
         self._pretty = api.agent.dev
         self._loop = asyncio.get_running_loop()
+        self._clock = runtime.current().clock
         self._reads: dict[bytes, _Template | None] = {}
         """Templates by what follows the path. None: such requests take the normal path."""
         self._writes: dict[bytes, _Template | None] = {}
@@ -160,7 +160,7 @@ class KeyRequests:
         return template.request
 
     def _answer_reads(self, template: _Template) -> None:
-        started = perf_counter()
+        started = self._clock.perf_counter()
         reads, template.waiting = template.waiting[:MAX_GROUP], template.waiting[MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
@@ -196,7 +196,7 @@ class KeyRequests:
     def _send_reads(self, template: _Template, reads: list[_Read], started: float, *, is_allowed: bool) -> None:
         clients, keys, requests = zip(*reads, strict=True)
         responses = self._encode_reads(template, keys) if is_allowed else []
-        seconds = perf_counter() - started
+        seconds = self._clock.perf_counter() - started
         template.sample.observe_many(seconds, len(responses) - responses.count(b""))
         if seconds > SLOW_SECONDS or self._log.is_verbose():
             for client, key, response in zip_longest(clients, keys, responses):
@@ -213,7 +213,7 @@ class KeyRequests:
         contact = self._api.delegate.leader_contact() if template.stale else _AT_LEADER
         if contact is None:
             return []
-        response = _OK + date_header() + leader_headers(contact.known, contact.age) + template.response
+        response = _OK + self._encode_date() + leader_headers(contact.known, contact.age) + template.response
         raw, pretty, compress = template.raw, self._pretty, template.request.head.accepts_gzip
         responses = []
         needs_lease = not (template.stale or template.consistent)
@@ -237,9 +237,9 @@ class KeyRequests:
             outcomes = await forward(requests)
         except Exception as error:
             outcomes = [error] * len(reads)
-        seconds, count = perf_counter() - started, 0
+        seconds, count = self._clock.perf_counter() - started, 0
         is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
-        start, compress = _OK + date_header(), template.request.head.accepts_gzip
+        start, compress = _OK + self._encode_date(), template.request.head.accepts_gzip
         for (client, key, _), reply in zip(reads, outcomes, strict=True):
             if not (
                 type(reply) is IndexedDirEntries
@@ -274,8 +274,8 @@ class KeyRequests:
             if template.request.head.accepts_gzip and is_compressed_in_thread(reply):
                 await compress_in_thread(reply)
             status_line, rest = self._encode(template.request, reply)
-            response = b"".join((status_line, date_header(), reply.leader_headers, rest, *reply.parts))
-        seconds = perf_counter() - started
+            response = b"".join((status_line, self._encode_date(), reply.leader_headers, rest, *reply.parts))
+        seconds = self._clock.perf_counter() - started
         template.sample.observe(seconds)
         self._log_request("GET", key, client, response, seconds)
         client.send_response(response)
@@ -308,16 +308,16 @@ class KeyRequests:
         return template.request
 
     async def _execute_writes(self, writes: list[_Write]) -> None:
-        started = perf_counter()
+        started = self._clock.perf_counter()
         await self._write_groups[writes[0][3]].close(writes)
         clients, templates, requests, _ = zip(*writes, strict=True)
         try:
             outcomes = await self._keys.write_keys(requests)
         except Exception as error:
             outcomes = [error] * len(requests)
-        seconds = perf_counter() - started
+        seconds = self._clock.perf_counter() - started
         is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
-        start = _OK + date_header()
+        start = _OK + self._encode_date()
         for client, template, request, outcome in zip(clients, templates, requests, outcomes, strict=True):
             # Consul servers reply false to successful unconditional writes.
             if isinstance(outcome, bool):
@@ -330,6 +330,9 @@ class KeyRequests:
         samples = [template.sample for template in templates]
         for sample in set(samples):
             sample.observe_many(seconds, samples.count(sample))
+
+    def _encode_date(self) -> bytes:
+        return encode_date_header(int(self._clock.time()))
 
     def _log_request(self, method: str, key: str, client: KeyClient, response: bytes | None, seconds: float) -> None:
         """Log a request. Without a response, it continues on the normal path."""
@@ -346,7 +349,7 @@ class KeyRequests:
             reply = internal_error_reply(error, request.method, _ROUTE)
         if reply.status in FAILURES:
             self._log.failed(request.method, _ROUTE + key, client.remote, reply.status, reply.body)
-        return date_header().join(self._encode(request, reply))
+        return self._encode_date().join(self._encode(request, reply))
 
     def _encode(self, request: HttpRequest, reply: Reply) -> tuple[bytes, bytes]:
         return encode_response(reply, self._common_headers, b"", compress=reply.compressible and request.head.accepts_gzip)

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
-from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -32,7 +30,7 @@ from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
-from discovery.tasks import find_long_lists
+from discovery.tasks import find_long_lists, runtime
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, run_decoder
@@ -88,7 +86,8 @@ class ApiServices:
         self.options = options
         self.identities = identities
         self.access = access or AccessOptions()
-        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=time.monotonic)
+        self.clock = runtime.current().clock
+        self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=self.clock.monotonic)
         self.watched_lists = WatchedLists()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
@@ -312,11 +311,11 @@ class RequestContext:
 
     async def wait_for_servers(self, pending: Awaitable[T]) -> T:
         """Return the result of `pending`, and add its time to `server_seconds`."""
-        started = perf_counter()
+        started = self.api.clock.perf_counter()
         try:
             return await pending
         finally:
-            self.server_seconds += perf_counter() - started
+            self.server_seconds += self.api.clock.perf_counter() - started
 
     async def _query(self, method: Method[Request, ReplyT], request: Request) -> ReplyT:
         return (await self._call(method, request)).reply

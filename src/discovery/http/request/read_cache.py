@@ -11,7 +11,6 @@ loses or changes its permissions.
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -26,7 +25,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
-from discovery.tasks import Pacing, cancel_task, follow, keep_running, start_task
+from discovery.tasks import Pacing, cancel_task, follow, keep_running, runtime, start_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -90,7 +89,7 @@ class ReadCache:
         self,
         delegate: Delegate,
         identities: Identities = UNRESTRICTED,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = runtime.monotonic,
         *,
         datacenter: str = "",
     ) -> None:

@@ -17,6 +17,7 @@ import msgspec
 
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
+from discovery.tasks import runtime
 from discovery.telemetry import Sample
 
 from .cache_policy import CachePolicy
@@ -119,7 +120,7 @@ def _status_line(status: int) -> bytes:
 
 
 @functools.lru_cache(maxsize=2)
-def _date_header(unix_seconds: int) -> bytes:
+def encode_date_header(unix_seconds: int) -> bytes:
     # Unlike `strftime`, `asctime` has English names in every locale.
     weekday, month, day, clock, year = time.asctime(time.gmtime(unix_seconds)).split()
     return f"Date: {weekday}, {day:0>2} {month} {year} {clock} GMT\r\n".encode()
@@ -127,7 +128,7 @@ def _date_header(unix_seconds: int) -> bytes:
 
 def date_header() -> bytes:
     """Return the `Date` header for the current time."""
-    return _date_header(int(time.time()))
+    return encode_date_header(int(runtime.time()))
 
 
 def accepts_gzip(accept_encoding: str) -> bool:

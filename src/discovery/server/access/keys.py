@@ -4,7 +4,6 @@ A marker has the effect of a deregistration (`model.deregister_everywhere`), so 
 Nothing else can be stored under their names.
 """
 
-import time
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -14,7 +13,7 @@ from discovery.acl.permissions import KEY, NODE, Access
 from discovery.model import requests as r
 from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, runtime
 
 from .call import READ, WRITE, Call, select
 from .catalog_writes import require_deregistration, require_on_node
@@ -72,7 +71,7 @@ def _is_valid_marker(call: Call, entry: DirEntry, node: str, service_id: str) ->
     return (
         has_marker_value(entry)
         and entry.key.startswith(build_marker_prefix(node))
-        and entry.flags / 1000 <= time.time() + _MAX_CLOCK_ERROR_SECONDS
+        and entry.flags / 1000 <= runtime.time() + _MAX_CLOCK_ERROR_SECONDS
         and (0 < len(service_id) <= _MAX_UNKNOWN_ID_LENGTH or call.store.catalog.find_service(node, service_id) is not None)
     )
 

@@ -4,7 +4,6 @@ While the primary datacenter cannot be reached, known tokens stay valid, unless 
 the copies of a token, its policies and its roles are also compared with their originals, because replication may have stopped.
 """
 
-import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -19,6 +18,7 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
+from discovery.tasks import runtime
 
 from .sources import list_sources
 
@@ -41,7 +41,7 @@ class RemoteTokens:
     """Finds tokens in the primary datacenter by their secrets. `clock` returns seconds since 1970."""
 
     def __init__(
-        self, options: AccessOptions, datacenter: str, call: CallDatacenter, clock: Callable[[], float] = time.time
+        self, options: AccessOptions, datacenter: str, call: CallDatacenter, clock: Callable[[], float] = runtime.time
     ) -> None:
         self._datacenter = datacenter
         self._options = options

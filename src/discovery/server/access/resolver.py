@@ -4,7 +4,6 @@ A change takes effect with its log entry. Results are cached with the rows that 
 compare only two of them. Tokens with the same policies share their authorizer.
 """
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -19,6 +18,7 @@ from discovery.model.acl import TokenRow
 from discovery.model.errors import DiscoveryError
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 
 from .remote_tokens import RemoteTokens
 from .sources import list_sources
@@ -63,12 +63,13 @@ class ServerIdentityResolver:
         wait_for_state: Callable[[], Awaitable[None]] | None = None,
         is_state_outdated: Callable[[], bool] = lambda: False,
         primary: RemoteTokens | None = None,
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self.enabled = options.enabled
         self.own_decisions = None
         self.log = log
-        self.uses = uses or TokenUseLog(clock())
+        self._clock = clock or runtime.current().clock.time
+        self.uses = uses or TokenUseLog(self._clock())
         self._primary = primary if not options.replicate_tokens or options.denies_in_outage else None
         """Source that must confirm each token. None: the own state is sufficient."""
         self._is_state_outdated = is_state_outdated
@@ -76,7 +77,6 @@ class ServerIdentityResolver:
         self._options = options
         self._datacenter = datacenter
         self._wait_for_state = wait_for_state
-        self._clock = clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._resolved: dict[str, _Resolved] = {}
 

@@ -1,7 +1,6 @@
 """Checks of new and changed tokens, roles and policies, before they are written to the log. The error texts are Consul's."""
 
 import re
-import uuid
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -14,6 +13,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest, NameTaken, RequestFailed
 from discovery.state.acl import AccessControl
 from discovery.state.lookup import is_uuid, require_uuid
+from discovery.tasks import runtime
 
 MIN_LIFETIME: Final = Duration.from_seconds(60)
 MAX_LIFETIME: Final = Duration.from_seconds(24 * 3600)
@@ -47,8 +47,8 @@ def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: boo
     if token.auth_method and not is_login:
         raise InvalidRequest("AuthMethod field is disallowed outside of Login")
     row = TokenRow(
-        token.accessor_id or str(uuid.uuid4()),
-        token.secret_id or str(uuid.uuid4()),
+        token.accessor_id or runtime.create_uuid(),
+        token.secret_id or runtime.create_uuid(),
         local=token.local,
         auth_method=token.auth_method,
         expires=_find_expiry(token, now),
@@ -59,7 +59,7 @@ def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: boo
 
 def create_management_token(secret: str, description: str, now: int) -> TokenRow:
     """Return the row of a token that may do everything. The configuration can set any text as `secret`."""
-    return TokenRow(str(uuid.uuid4()), secret, description, policies=(GLOBAL_MANAGEMENT.id,), created=now)
+    return TokenRow(runtime.create_uuid(), secret, description, policies=(GLOBAL_MANAGEMENT.id,), created=now)
 
 
 def _check_new_id(field: str, value: str, *, exists: bool) -> None:
@@ -184,7 +184,7 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
         raise NameTaken(f"Invalid Policy: {article} {quote(policy.name)} already exists")
     if policy.id.startswith(_RESERVED) and existing is not None:
         _check_builtin(policy, existing)
-    return replace(policy, id=policy.id or str(uuid.uuid4()), datacenters=policy.datacenters or None)
+    return replace(policy, id=policy.id or runtime.create_uuid(), datacenters=policy.datacenters or None)
 
 
 def _check_builtin(policy: AclPolicy, existing: AclPolicy) -> None:
@@ -216,7 +216,7 @@ def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
     links = _resolve_links(acl, role.policies, "policy", lambda link: f"No such policy with ID: {link}")
     return replace(
         role,
-        id=role.id or str(uuid.uuid4()),
+        id=role.id or runtime.create_uuid(),
         policies=[AclLink(link) for link in links] or None,
         service_identities=list(_merge_services(role.service_identities or ())) or None,
         node_identities=list(dict.fromkeys(role.node_identities or ())) or None,

@@ -3,7 +3,6 @@
 These methods check permissions themselves, because some of them depend on the token that is read.
 """
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -20,6 +19,7 @@ from discovery.server.access.call import READ, SELF_CHECKED, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.tasks import runtime
 
 T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=Request)
@@ -118,7 +118,7 @@ class AclService:
     def find_caller(self, request: Request) -> TokenRow:
         """Return the token of the caller from the own state. Raises `TokenUnknown`."""
         token = self.acl.find_token(request.token or ANONYMOUS_SECRET)
-        if token is None or is_expired(token, time.time()):
+        if token is None or is_expired(token, runtime.time()):
             raise TokenUnknown
         return token
 

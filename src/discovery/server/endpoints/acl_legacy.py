@@ -1,8 +1,6 @@
 """`ACL.Apply`, `ACL.Get` and `ACL.List`: tokens with rules of their own, as in Consul before version 1.4."""
 
 import asyncio
-import time
-import uuid
 from typing import Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
@@ -17,7 +15,7 @@ from discovery.model.query import QueryResult
 from discovery.server.access.call import WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.state.acl import TOKENS, AccessControl
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, runtime
 
 from .acl_base import AclService
 
@@ -61,11 +59,11 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
             await service.server.propose(AclDelete(tokens=[existing.accessor]))
         return given.id
     row = TokenRow(
-        existing.accessor if existing is not None else str(uuid.uuid4()),
-        given.id or str(uuid.uuid4()),
+        existing.accessor if existing is not None else runtime.create_uuid(),
+        given.id or runtime.create_uuid(),
         given.name,
         policies=(GLOBAL_MANAGEMENT.id,) if given.type == MANAGEMENT else (),
-        created=existing.created if existing is not None else time.time_ns(),
+        created=existing.created if existing is not None else runtime.time_ns(),
         legacy_type=given.type,
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
@@ -76,13 +74,13 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
 def _get(acl: AccessControl, request: a.LegacyReadRequest) -> QueryResult[list[LegacyToken]]:
     """Return the token with a secret, which needs no permission: the caller knows it."""
     row = acl.find_token(request.acl)
-    shown = None if row is None or is_expired(row, time.time()) else _show(row)
+    shown = None if row is None or is_expired(row, runtime.time()) else _show(row)
     return acl.read([] if shown is None else [shown], TOKENS)
 
 
 async def _list(service: AclService, request: a.LegacyReadRequest) -> a.LegacyResponse:
     result = await service.query(request, lambda _: service.acl.read(list(service.acl.tokens.rows.values()), TOKENS), WRITE)
-    now = time.time()
+    now = runtime.time()
     shown = [_show(row) async for batch in in_batches(result.value) for row in batch if not is_expired(row, now)]
     tokens = sorted((token for token in shown if token is not None), key=lambda token: token.id)
     return service.server.build_reply(a.LegacyResponse, request, result.index, acls=tokens)

@@ -1,6 +1,5 @@
 """`ACL` methods about the whole system: bootstrap, state of the replication, and checks of permissions."""
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -18,7 +17,7 @@ from discovery.server.access.resolver import is_expired
 from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, runtime
 from discovery.telemetry import fields
 
 from .acl_base import AclDisabled, AclService
@@ -48,7 +47,7 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     # A refused request must not enter the log, where it could follow the restore of a state without a bootstrap index.
     service.acl.check_bootstrap(reset_index)
     token = a.AclToken(secret_id=request.bootstrap_secret, description=_DESCRIPTION, policies=[a.AclLink(GLOBAL_MANAGEMENT.id)])
-    row = create_token(service.acl, token, time.time_ns())
+    row = create_token(service.acl, token, runtime.time_ns())
     (stored,) = await service.server.propose(AclBootstrap(row, reset_index))
     if reset_index and file is not None:
         file.unlink(missing_ok=True)
@@ -82,7 +81,7 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
     if request.accessor_id:
         await service.authorize(request, Access.READ)
         token = service.acl.tokens.rows.get(request.accessor_id)
-        if token is None or is_expired(token, time.time()):
+        if token is None or is_expired(token, runtime.time()):
             raise TokenUnknown
         identity = service.resolver.identify(token)
     else:

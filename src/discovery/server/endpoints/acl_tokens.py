@@ -1,6 +1,5 @@
 """`ACL.Token*`: tokens, and the permissions that client agents fetch."""
 
-import time
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import is_uuid, require_uuid
-from discovery.tasks import join_in_steps
+from discovery.tasks import join_in_steps, runtime
 
 from .acl_base import AclService
 
@@ -59,7 +58,7 @@ async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResp
     result = await service.query(request, read, None if is_own else READ)
     token, redacted = result.value
     if is_own and token is not None:
-        service.resolver.uses.last_uses[token.accessor_id] = time.time()
+        service.resolver.uses.last_uses[token.accessor_id] = runtime.time()
     return service.server.build_reply(
         a.TokenResponse, request, result.index, token=token, redacted=redacted, source_datacenter=service.datacenter
     )
@@ -67,7 +66,7 @@ async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResp
 
 def _show(service: AclService, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
     """Return a token as the caller may see it, and whether its secret is hidden. None: the caller knows the secret."""
-    if row is None or is_expired(row, time.time()):
+    if row is None or is_expired(row, runtime.time()):
         return None, False
     token = service.acl.show_token(row)
     if identity is None or identity.authorizer.allows(ACL, WRITE):
@@ -96,7 +95,7 @@ async def _read_batch(service: AclService, request: a.TokenBatchReadRequest) -> 
 async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenListResponse:
     # Older callers do not say which tokens they want.
     every = request.include_local == request.include_global
-    method, service_name, now = fold(request.auth_method), request.service_name, time.time()
+    method, service_name, now = fold(request.auth_method), request.service_name, runtime.time()
 
     def matches(row: TokenRow) -> bool:
         return (
@@ -136,9 +135,9 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
     row = await service.resolver.resolve_token(secret)
     if row is None and secret == ANONYMOUS_SECRET:
         row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
-    if row is None or is_expired(row, time.time()):
+    if row is None or is_expired(row, runtime.time()):
         return service.server.build_reply(a.Permissions, request, result.index)
-    service.resolver.uses.last_uses[row.accessor] = time.time()
+    service.resolver.uses.last_uses[row.accessor] = runtime.time()
     sources = list_sources(service.acl, row, service.datacenter)
     return service.server.build_reply(
         a.Permissions,
@@ -161,7 +160,7 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 
 
 async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
-    acl, now = service.acl, int(time.time() * 1e9)
+    acl, now = service.acl, int(runtime.time() * 1e9)
     row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
     (stored,) = await service.server.propose(AclSet(tokens=[row]))
     return service.acl.show_token(stored)
@@ -174,7 +173,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
     await service.authorize(request, WRITE)
     row = service.acl.tokens.rows.get(given.accessor_id)
-    if row is None or is_expired(row, time.time()):
+    if row is None or is_expired(row, runtime.time()):
         if service.is_primary:
             raise DiscoveryError("token does not exist: ACL not found", status=403)
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)

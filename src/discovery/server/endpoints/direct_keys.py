@@ -1,6 +1,5 @@
 """Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
 
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
@@ -15,7 +14,7 @@ from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
 from discovery.server.execution.dispatch import Consistency
-from discovery.tasks import replace_outcomes
+from discovery.tasks import replace_outcomes, runtime
 from discovery.transport.rpc.batches import SendAlone
 
 from .kv import require_writable, validate_kv
@@ -128,7 +127,7 @@ class ServerKeys:
         return [next(outcomes) if type(each) is KV else each for each in checked]
 
     async def _execute(self, commands: list[KV]) -> list[Any]:
-        started = time.monotonic()
+        started = runtime.monotonic()
         try:
             proposal = self._replica.propose_keys(commands)
         except DiscoveryError:
@@ -138,7 +137,7 @@ class ServerKeys:
             results = await proposal
         except DiscoveryError as error:
             return [error.with_traceback(None)] * len(commands)
-        self._metrics.kvs_apply.observe_many(time.monotonic() - started, len(commands))
+        self._metrics.kvs_apply.observe_many(runtime.monotonic() - started, len(commands))
         return results
 
     def _check(self, request: KVSRequest) -> KV | DiscoveryError | None:

@@ -6,7 +6,6 @@ its failover list. Source: Consul documentation (prepared queries: `Failover`, `
 
 import logging
 import random
-import uuid
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -31,6 +30,7 @@ from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -302,7 +302,7 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
     if request.op == "create":
         if query.id:
             raise InvalidRequest("ID must be empty when creating a new prepared query")
-        query = replace(query, id=str(uuid.uuid4()))
+        query = replace(query, id=runtime.create_uuid())
     else:
         _require_existing_query(server, query.id)
     if request.op in ("create", "update"):

@@ -20,6 +20,7 @@ from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
 from discovery.state.lookup import is_uuid
+from discovery.tasks import runtime
 
 SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
@@ -95,7 +96,7 @@ def _new_session(ttl_min: Duration, request: r.SessionRequest) -> Session:
     if behavior not in ("release", "delete"):
         raise InvalidRequest(f"Invalid Behavior setting '{behavior}'")
     _validate_session_ttl(ttl_min, session.ttl)
-    return replace(session, id=str(uuid.uuid4()), behavior=behavior)
+    return replace(session, id=runtime.create_uuid(), behavior=behavior)
 
 
 def _validate_session_ttl(ttl_min: Duration, text: str) -> None:

@@ -21,7 +21,6 @@ Consistency modes of reads (`Dispatcher.may_read`):
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -41,7 +40,7 @@ from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
-from discovery.tasks import interrupted_by, join_in_steps, run_in_steps
+from discovery.tasks import interrupted_by, join_in_steps, run_in_steps, runtime
 from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
@@ -174,7 +173,7 @@ class Dispatcher:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
-        router, started = self.key_router, time.monotonic()
+        router, started = self.key_router, runtime.monotonic()
         if router is not None and method in router.methods and router.takes(method, request):
             return WatchedReply(await router.call(method, request))
         try:
@@ -184,7 +183,7 @@ class Dispatcher:
             router = self.key_router
             if router is None or method not in router.methods or not is_moved(error):
                 raise
-        return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, time.monotonic() - started)))
+        return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
 
     async def check_access(
         self,
@@ -438,9 +437,9 @@ class Dispatcher:
 
     async def _confirm_leadership(self) -> None:
         """Wait until a quorum confirms that this server leads. Raises `NoLeader`."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         await self._replica.read_barrier()
-        self._metrics.rpc_consistent_read.observe(time.monotonic() - started)
+        self._metrics.rpc_consistent_read.observe(runtime.monotonic() - started)
 
     # --- Reads ---
 

@@ -7,7 +7,6 @@ With three servers, the leader and the requesting follower are that quorum (`Raf
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -15,7 +14,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
 from discovery.model.requests import ReadIndexRequest
 from discovery.server.replication.replica import Replica
-from discovery.tasks import BackgroundTasks, get_scheduler
+from discovery.tasks import BackgroundTasks, get_scheduler, runtime
 
 _TIMEOUT_SECONDS: Final = 0.5
 """Time after which the reads are forwarded instead, because the follower is far behind.
@@ -89,10 +88,10 @@ class FollowerReads:
             if not replica.leader_address or replica.is_leader or replica.is_frozen or replica.apply_failure or replica.stopped:
                 return False
             try:
-                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term), time.monotonic()
+                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term), runtime.monotonic()
                 index = await replica.wait_for_leader_reply(self._request_index(replica.leader_address, request))
                 if replica.applied_index < index:
-                    async with asyncio.timeout(_TIMEOUT_SECONDS + time.monotonic() - started):
+                    async with asyncio.timeout(_TIMEOUT_SECONDS + runtime.monotonic() - started):
                         await replica.wait_until_applied(index)
             except (DiscoveryError, TimeoutError):
                 # The forwarded read reports the error if it remains. A leader of release 0.2.0 returns a bare index.

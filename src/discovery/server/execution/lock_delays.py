@@ -5,11 +5,11 @@ that they survive a change of leader. (Consul keeps them only on the leader.) Th
 not contain the times at which sessions ended. Source: Consul documentation of sessions. The delay is at most 60 seconds.
 """
 
-import time
 from typing import Final
 
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 
 MAX_DELAY: Final = 60.0
 _MAX_EXPIRED: Final = 10_000
@@ -30,7 +30,7 @@ class LockDelays:
         if self._replica.replaying:
             # These sessions ended before this server started, at unknown times.
             return
-        now = time.monotonic()
+        now = runtime.monotonic()
         for key, delay_ns in released:
             delay = min(delay_ns / 1e9, MAX_DELAY)
             if delay > 0:
@@ -41,7 +41,7 @@ class LockDelays:
     def list_remaining(self) -> dict[str, int]:
         """Return the remaining delay of each key in nanoseconds."""
         self.update()
-        now = time.monotonic()
+        now = runtime.monotonic()
         return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
 
     def is_delayed(self, key: str) -> bool:
@@ -55,7 +55,7 @@ class LockDelays:
         until = self._until.get(key)
         if until is None:
             return False
-        if until > time.monotonic():
+        if until > runtime.monotonic():
             return True
         del self._until[key]
         return False

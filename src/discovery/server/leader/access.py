@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import time
-import uuid
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -21,6 +19,7 @@ from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from . import propose
@@ -111,7 +110,7 @@ class AccessDuty:
         if acl.bootstrap_index or (self._is_primary and _is_new(acl)):
             return
         # Servers of all releases know this command. It needs a token, so it gets one that has expired and grants nothing.
-        unusable = TokenRow(str(uuid.uuid4()), str(uuid.uuid4()), local=True, expires=1)
+        unusable = TokenRow(runtime.create_uuid(), runtime.create_uuid(), local=True, expires=1)
         await self._replica.propose(c.AclBootstrap(unusable))
         await propose(self._replica, c.AclDelete(tokens=[unusable.accessor]))
 
@@ -124,7 +123,7 @@ class AccessDuty:
             for policy in BUILTIN_POLICIES
             if (stored := acl.policies.rows.get(policy.id)) is None or stored.rules != policy.rules
         ]
-        anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
+        anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=runtime.time_ns())
         tokens = [] if ANONYMOUS_ACCESSOR in acl.tokens.rows else [anonymous]
         if policies or tokens:
             # One command, because `_is_new` takes policies without this token for copies.
@@ -148,9 +147,9 @@ class AccessDuty:
         name, description, rules = INITIAL_POLICIES[key]
         policy = self._store.acl.find_policy(name)
         if policy is None:
-            policy = with_hash(AclPolicy(id=str(uuid.uuid4()), name=name, description=description, rules=rules))
+            policy = with_hash(AclPolicy(id=runtime.create_uuid(), name=name, description=description, rules=rules))
             await propose(self._replica, c.AclSet(policies=[policy]))
-        token = TokenRow(str(uuid.uuid4()), secret, description, policies=(policy.id,), created=time.time_ns())
+        token = TokenRow(runtime.create_uuid(), secret, description, policies=(policy.id,), created=runtime.time_ns())
         await propose(self._replica, c.AclSet(tokens=[token]))
         self._log.info("token created from the configuration", extra=fields(setting=setting, accessor=token.accessor))
 
@@ -158,7 +157,7 @@ class AccessDuty:
         secret, acl = self._options.initial_management, self._store.acl
         if not secret or acl.find_token(secret) is not None:
             return
-        token = create_management_token(secret, "Initial Management Token", time.time_ns())
+        token = create_management_token(secret, "Initial Management Token", runtime.time_ns())
         # The first one replaces the bootstrap, which is then no longer possible.
         command = c.AclSet(tokens=[token]) if acl.bootstrap_index else c.AclBootstrap(token)
         await propose(self._replica, command)
@@ -179,7 +178,7 @@ class AccessDuty:
     async def remove_expired(self) -> None:
         """Remove the tokens that have expired. Global ones are removed by the primary datacenter."""
         await self._replica.finish_entry()
-        now, acl = time.time_ns(), self._store.acl
+        now, acl = runtime.time_ns(), self._store.acl
         expired = [accessor for accessor, expires in acl.expiring.items() if expires <= now]
         own = [accessor for accessor in expired if self._is_primary or acl.tokens.rows[accessor].local]
         for start in range(0, len(own), _BATCH):

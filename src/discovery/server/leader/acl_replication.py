@@ -9,7 +9,6 @@ leaves a state from which any later round can continue, and uses only commands t
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
@@ -26,7 +25,7 @@ from discovery.server.replication.replica import Replica
 from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.store import StateStore
 from discovery.state.tables import with_indexes
-from discovery.tasks import BackgroundTasks, Pacing, follow, in_batches
+from discovery.tasks import BackgroundTasks, Pacing, follow, in_batches, runtime
 from discovery.telemetry import fields
 
 from . import choose_copy_wait_ns, propose, propose_groups
@@ -107,12 +106,12 @@ class AclReplicator:
         async def run_round(index: int) -> int:
             nonlocal has_failed
             index = await replicate(index)
-            self._last_success, has_failed = time.time_ns(), False
+            self._last_success, has_failed = runtime.time_ns(), False
             return index
 
         def on_error(error: DiscoveryError, _seconds: float) -> None:
             nonlocal has_failed
-            self._last_error, self._last_error_message = time.time_ns(), error.text
+            self._last_error, self._last_error_message = runtime.time_ns(), error.text
             if not has_failed:
                 self._log.warning(
                     "replication of ACLs from the primary datacenter failed, will retry",

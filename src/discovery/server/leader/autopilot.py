@@ -9,7 +9,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -24,6 +24,7 @@ from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, ServerMe
 from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
 
 from .promotion import Decision, ServerStatus, decide, failure_tolerance, is_dead, optimistic_failure_tolerance
@@ -274,7 +275,7 @@ class Autopilot:
     def _record_health(self, server_id: ServerId, healthy: bool) -> _HealthRecord:
         record = self._health.get(server_id)
         if record is None or record.healthy != healthy:
-            record = _HealthRecord(healthy, asyncio.get_running_loop().time(), datetime.now(UTC))
+            record = _HealthRecord(healthy, asyncio.get_running_loop().time(), runtime.now())
             self._health[server_id] = record
         return record
 

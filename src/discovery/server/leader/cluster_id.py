@@ -2,13 +2,13 @@
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Callable, Collection
 from typing import Final
 
 from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import ServerId
 from discovery.server.replication.replica import Replica
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _RETRY_SECONDS: Final = 0.1
@@ -43,7 +43,7 @@ class ClusterIdCreator:
     async def _create(self) -> None:
         """Write a random id. Another membership change may be in progress, then the next attempt succeeds."""
         try:
-            await self._replica.set_cluster_id(secrets.token_hex(16))
+            await self._replica.set_cluster_id(runtime.create_secret(16).hex())
         except (NoLeader, OutcomeUnknown):
             raise
         except RequestFailed as error:

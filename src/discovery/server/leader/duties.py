@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -14,7 +13,7 @@ from discovery.model.records import Session
 from discovery.model.server_members import Member
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics
 
 from . import propose
@@ -89,16 +88,16 @@ class LeaderTasks:
     async def _reap_tombstones(self) -> None:
         history = self._index_history
         while True:
-            history.append((time.monotonic(), self._store.index))
+            history.append((runtime.monotonic(), self._store.index))
             await asyncio.sleep(TOMBSTONE_GRANULARITY)
             expired = 0
-            while history and history[0][0] <= time.monotonic() - TOMBSTONE_TTL:
+            while history and history[0][0] <= runtime.monotonic() - TOMBSTONE_TTL:
                 _, expired = history.popleft()
             await self._replica.finish_entry()
             if self._store.has_tombstones(expired) and self._replica.leader_ready:
-                started = time.monotonic()
+                started = runtime.monotonic()
                 await propose(self._replica, c.ReapTombstones(expired))
-                self._metrics.leader_reap_tombstones.observe(time.monotonic() - started)
+                self._metrics.leader_reap_tombstones.observe(runtime.monotonic() - started)
 
 
 class LeaderDuties(LeaderTasks):
@@ -166,6 +165,6 @@ class LeaderDuties(LeaderTasks):
             await asyncio.sleep(SESSION_PAUSE)
 
     async def _destroy_session(self, session_id: str) -> None:
-        started = time.monotonic()
+        started = runtime.monotonic()
         await propose(self._replica, c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
-        self._metrics.session_ttl_invalidate.observe(time.monotonic() - started)
+        self._metrics.session_ttl_invalidate.observe(runtime.monotonic() - started)

@@ -15,7 +15,6 @@ Source: Consul's documented behaviour.
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
@@ -50,7 +49,7 @@ from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, join_in_steps
+from discovery.tasks import Pauses, join_in_steps, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -121,7 +120,7 @@ class Reconciler:
 
     async def reconcile_all(self) -> None:
         """Reconcile all live members, and queue the others. Deregister nodes that were reaped while there was no leader."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         members = list(self._members())
         for number, member in enumerate(members):
             if member.status == ALIVE:
@@ -141,7 +140,7 @@ class Reconciler:
             if self._serf_status(name) is not None:
                 self._log.info("deregistering node that is not a member", extra=fields(node=name))
                 await self._log_refusal(name, self._deregister_node(name))
-        self._metrics.leader_reconcile.observe(time.monotonic() - started)
+        self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due."""
@@ -157,9 +156,9 @@ class Reconciler:
 
     async def reconcile_member(self, member: Member) -> None:
         """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         await self._log_refusal(member.name, self._reconcile(member))
-        self._metrics.leader_reconcile_member.observe(time.monotonic() - started)
+        self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
 
     async def _log_refusal(self, name: str, work: Awaitable[None]) -> None:
         """Await `work`. Log expected errors, except those that mean a loss of leadership."""
@@ -255,7 +254,7 @@ class Reconciler:
         if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
             self._returned.pop(member.name, None)
             return False
-        now = time.monotonic()
+        now = runtime.monotonic()
         if self._returned.get(member.name, (0, now))[0] != failed_at:
             self._returned[member.name] = failed_at, now
         limit = _MAX_SYNC_WAIT if CAPABILITIES_TAG in member.tags else _SILENT_SYNC_WAIT
@@ -282,7 +281,7 @@ class Reconciler:
         if node is None or not node.id or member_id in ("", node.id.lower()):
             self._new_ids.pop(member.name, None)
             return True
-        now = time.monotonic()
+        now = runtime.monotonic()
         known_id, since = self._new_ids.get(member.name, ("", now))
         if known_id != member_id:
             self._new_ids[member.name] = member_id, now

@@ -5,8 +5,6 @@ Each server verifies the chunks while it applies them. At the last one it drops 
 
 import asyncio
 import logging
-import time
-import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
@@ -20,7 +18,7 @@ from discovery.server.external_data import FindExternalData
 from discovery.server.replication.replica import Replica
 from discovery.state.snapshot import InvalidSnapshot, split_snapshots
 from discovery.state.store import Result, StateStore, verify_snapshot
-from discovery.tasks import load_module
+from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
 
@@ -81,14 +79,14 @@ class Restores:
 
     async def _write_chunks(self, chunks: Iterator[bytes], term: int) -> None:
         async with self._lock:
-            restore_id = str(uuid.uuid4())
+            restore_id = runtime.create_uuid()
             proposed: deque[asyncio.Future[Result]] = deque()
             try:
                 while chunk := await asyncio.to_thread(_join_chunks, chunks):
                     await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
                     proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
                 await _wait_for_results(proposed, remaining=0)
-                proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True, unix_seconds=time.time()), term))
+                proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True, unix_seconds=runtime.time()), term))
             except (NoLeader, OutcomeUnknown):
                 # Only the last chunk changes the state, so the outcome is known.
                 reason = self._replica.space.describe() or "the leader changed"
@@ -108,7 +106,7 @@ class Restores:
         """End a restore that failed, or that an earlier leader began. No server can compact its log until then."""
         if self._store.is_restoring and not self._lock.locked():
             # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
-            await self._replica.propose(c.RestoreChunk(str(uuid.uuid4()), b"", last=True))
+            await self._replica.propose(c.RestoreChunk(runtime.create_uuid(), b"", last=True))
             _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")
 
 

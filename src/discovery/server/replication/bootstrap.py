@@ -19,7 +19,6 @@ Source: Consul's documentation of `bootstrap_expect`. The proposals are our own 
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
@@ -31,6 +30,7 @@ from discovery.model.identifiers import Address, ServerId
 from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, find_servers
 from discovery.raft.messages import Configuration, Server
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
@@ -79,7 +79,7 @@ class Bootstrap:
         self._running = False
         self._accepted: tuple[str, ...] = ()
         self._accepted_until = 0.0
-        self._token = secrets.token_hex(16)
+        self._token = runtime.create_secret(16).hex()
         self.waiting_for = ""
         """Reason why there is no cluster yet, for logs and error messages."""
 

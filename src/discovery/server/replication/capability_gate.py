@@ -1,6 +1,5 @@
 """Decision whether the cluster may use a capability (`model.capabilities`)."""
 
-import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -8,6 +7,7 @@ from discovery.model.capabilities import Capability, CapabilityUnavailable
 from discovery.model.identifiers import ServerId
 from discovery.model.server_members import ALIVE, ServerMember
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 
 _DISPOSABLE_VALID_SECONDS: Final = 1.0
 """Time for which a disposable capability stays available. A comparison reads all members, which may be thousands."""
@@ -32,7 +32,7 @@ class CapabilityGate:
 
     def require(self, capability: Capability) -> None:
         """Raise `CapabilityUnavailable` unless all servers know the capability, or the state depends on it already."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         if now < self._available_until.get(capability.name, now):
             return
         if capability.name not in self._store.used_capabilities and (names := self._find_unprepared(capability)):

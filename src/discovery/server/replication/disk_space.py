@@ -8,7 +8,6 @@ import asyncio
 import errno
 import logging
 import os
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -18,7 +17,7 @@ import msgspec
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics, fields
 
 _CHECK_INTERVAL: Final = 1.0
@@ -126,14 +125,14 @@ class DiskSpace:
     @property
     def full_seconds(self) -> float:
         """Time since which this server cannot write. 0 if it can."""
-        return time.monotonic() - self._full_since if self.is_full else 0.0
+        return runtime.monotonic() - self._full_since if self.is_full else 0.0
 
     def describe(self) -> str:
         """Return why this server cannot write, or empty text."""
         return f"no space left on the disk with {self._directory}" if self.is_full else ""
 
     def on_full(self) -> None:
-        self.is_full, self._full_since = True, time.monotonic()
+        self.is_full, self._full_since = True, runtime.monotonic()
         self._log.error(
             "no space left for the Raft log, this server accepts no writes until there is space; free disk space",
             extra=fields(directory=self._directory),

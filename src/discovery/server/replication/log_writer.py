@@ -6,13 +6,13 @@ acknowledged entries are also on the disks of other servers.
 """
 
 import asyncio
-import queue
-import threading
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from discovery.storage.errors import DiskFull
+from discovery.tasks import runtime
 
 _RETRY_SECONDS: Final = 0.5
 """Pause before a write to a full disk is repeated."""
@@ -27,7 +27,7 @@ def _do_nothing() -> None:
 
 
 class LogWriter:
-    """Runs one job at a time in its own thread.
+    """Runs one job at a time in its own thread, which is a worker of the runtime.
 
     After each job, `on_idle` is called on the event loop. If a job fails, `on_failure` is called there with the exception, and no
     further job runs. `on_full` and `on_writable` are called there when the disk is full and when it can be written again.
@@ -38,7 +38,6 @@ class LogWriter:
         self._queued: deque[tuple[Job, Job]] = deque()
         self._deferred: deque[tuple[Job, Job]] = deque()
         self._overtaking_jobs = 0
-        self._jobs: queue.SimpleQueue[tuple[Job, Job] | None] = queue.SimpleQueue()
         self._stopped = False
         self._running = False
         self.busy = False
@@ -47,9 +46,8 @@ class LogWriter:
         self.on_failure: Callable[[BaseException], None] = lambda error: None
         self.on_full: Job = _do_nothing
         self.on_writable: Job = _do_nothing
-        self._stop_retries = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="raft-log", daemon=True)
-        self._thread.start()
+        self._is_full = False
+        self._worker = runtime.current().start_worker("raft-log")
 
     def submit(self, job: Job, done: Job) -> None:
         """Run `job` in the thread after all queued jobs, then call `done` on the event loop.
@@ -68,9 +66,7 @@ class LogWriter:
     def stop(self) -> None:
         """Wait for the running job, and drop the queued ones. Blocks the calling thread."""
         self._stopped = True
-        self._stop_retries.set()
-        self._jobs.put(None)
-        self._thread.join()
+        self._worker.stop()
 
     def _start(self) -> None:
         if self._running or self._stopped:
@@ -78,39 +74,32 @@ class LogWriter:
         if self._queued and self._overtaking_jobs < _MAX_OVERTAKING_JOBS:
             self._running = True
             self._overtaking_jobs += bool(self._deferred)
-            self._jobs.put(self._queued.popleft())
+            self._worker.submit(partial(self._run, *self._queued.popleft()))
         elif self._deferred:
             self._running = self.busy = True
             self._overtaking_jobs = 0
-            self._jobs.put(self._deferred.popleft())
+            self._worker.submit(partial(self._run, *self._deferred.popleft()))
 
-    def _run(self) -> None:
-        while (work := self._jobs.get()) is not None:
-            job, done = work
-            try:
-                if not self._run_job(job):
-                    return
-            except BaseException as error:
-                self._call_on_loop(self.on_failure, error)
-                return
+    def _run(self, job: Job, done: Job) -> None:
+        """Run a job in the thread. No other one starts until it has succeeded."""
+        try:
+            job()
+        except DiskFull:
+            self._call_on_loop(self._on_disk_full, job, done)
+        except BaseException as error:
+            self._call_on_loop(self.on_failure, error)
+        else:
             self._call_on_loop(self._on_completed, done)
 
-    def _run_job(self, job: Job) -> bool:
-        """Run a job, and repeat it while the disk is full. Return False if the writer was stopped meanwhile."""
-        is_full = False
-        while True:
-            try:
-                job()
-            except DiskFull:
-                if not is_full:
-                    is_full = True
-                    self._call_on_loop(self.on_full)
-                if self._stop_retries.wait(_RETRY_SECONDS):
-                    return False
-                continue
-            if is_full:
-                self._call_on_loop(self.on_writable)
-            return True
+    def _on_disk_full(self, job: Job, done: Job) -> None:
+        self._loop.call_later(_RETRY_SECONDS, self._retry, job, done)
+        if not self._is_full:
+            self._is_full = True
+            self.on_full()
+
+    def _retry(self, job: Job, done: Job) -> None:
+        if not self._stopped:
+            self._worker.submit(partial(self._run, job, done))
 
     def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         try:
@@ -121,6 +110,9 @@ class LogWriter:
 
     def _on_completed(self, done: Job) -> None:
         """Start the next queued job at once. Start deferred jobs only after the replica's next iteration."""
+        if self._is_full:
+            self._is_full = False
+            self.on_writable()
         self._running, self.busy = False, bool(self._queued)
         if self._queued:
             self._start()

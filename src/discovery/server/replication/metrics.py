@@ -1,11 +1,11 @@
 """Response times of followers: appended entries until they are durable on the follower, and heartbeats."""
 
-import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
 from discovery.raft.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, Message
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 _MAX_PENDING: Final = 64
@@ -50,11 +50,11 @@ class ReplicationMetrics:
         pending = self._followers.get(follower)
         if pending is None:
             return 0
-        due = time.monotonic() - 2 * pending.round_trip
+        due = runtime.monotonic() - 2 * pending.round_trip
         return max([pending.announced_index, *(index for _, sent_at, index in pending.heartbeats if sent_at < due)])
 
     def sent(self, messages: Sequence[Message], last_index: int) -> None:
-        now = time.monotonic()
+        now = runtime.monotonic()
         for message in messages:
             if type(message) is AppendEntries and message.entries:
                 _record(self._pending_for(message.target).appends, message.entries[-1].index, now, last_index)
@@ -64,7 +64,7 @@ class ReplicationMetrics:
                 self._metrics.raft_observer.record_heartbeat(message.target, message.term, now)
 
     def received(self, messages: Sequence[Message]) -> None:
-        now = time.monotonic()
+        now = runtime.monotonic()
         for message in messages:
             if type(message) is AppendReply:
                 appends = self._pending_for(message.sender).appends

@@ -6,7 +6,6 @@ load. Only a block that cannot grow any more is proposed at once.
 """
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -19,6 +18,7 @@ from discovery.raft.core import Raft
 from discovery.raft.errors import NotLeader, ProposalRefused
 from discovery.raft.messages import Entry
 from discovery.state.store import Result
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 MAX_BLOCK_COMMANDS: Final = 1024
@@ -106,7 +106,7 @@ class Proposals:
                 return
             except ProposalRefused:
                 return
-            self._blocks[index] = _Block(term, time.monotonic(), [self._waiting.popleft() for _ in range(count)])
+            self._blocks[index] = _Block(term, runtime.monotonic(), [self._waiting.popleft() for _ in range(count)])
             self._waiting_bytes -= sum(map(len, commands))
             self._metrics.raft_apply.inc(len(commands))
 
@@ -140,7 +140,7 @@ class Proposals:
         if block.term != entry.term:
             _fail_all(block.proposals, OutcomeUnknown())
             return
-        self._metrics.raft_commit_duration.observe(time.monotonic() - block.started)
+        self._metrics.raft_commit_duration.observe(runtime.monotonic() - block.started)
         end = 0
         for proposal in block.proposals:
             start, end = end, end + len(proposal.commands)

@@ -3,8 +3,6 @@
 import asyncio
 import logging
 import random
-import secrets
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +19,7 @@ from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.snapshots import SnapshotStore
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 
@@ -79,12 +78,12 @@ class RaftNode:
             snapshot=recovered.snapshot,
             entries=recovered.entries,
             rng=random.Random(rng.random()),
-            now=time.monotonic(),
+            now=runtime.monotonic(),
         )
         self._contact_timeout = options.timings().lease_timeout
         self.addresses = ServerAddresses(server_id, address, datacenter, has_contact=self.has_contact)
         self.addresses.update_from_configuration(raft.configuration)
-        self.peer_access = PeerAccess(raft, self.addresses, create_token=lambda: secrets.token_hex(16))
+        self.peer_access = PeerAccess(raft, self.addresses, create_token=lambda: runtime.create_secret(16).hex())
         self.log_writer = LogWriter(loop)
         self._space = DiskSpace(storage.store.schema, directory, space_reserve, metrics, log)
         self.replica = Replica(

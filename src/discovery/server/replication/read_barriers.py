@@ -4,11 +4,11 @@ A read waits until a quorum has confirmed that this server leads, and until all 
 """
 
 import asyncio
-import time
 
 from discovery.model.errors import NoLeader
 from discovery.raft.core import Raft, Ready
 from discovery.raft.errors import NotLeader
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 from .proposals import fail_future
@@ -49,7 +49,7 @@ class ReadBarriers:
         if barrier is None:
             return
         try:
-            self._unconfirmed[raft.read_index(time.monotonic())] = barrier
+            self._unconfirmed[raft.read_index(runtime.monotonic())] = barrier
         except NotLeader:
             fail_future(barrier, NoLeader())
             return

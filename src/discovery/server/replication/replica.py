@@ -14,7 +14,6 @@ the process, an expired lease would look valid.
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -47,7 +46,7 @@ from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.force_configuration import is_forced
 from discovery.storage.log import LogStore
-from discovery.tasks import BackgroundTasks, read_in_thread
+from discovery.tasks import BackgroundTasks, OrderedSet, read_in_thread, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
@@ -89,7 +88,7 @@ class LeaderDelays:
         self._confirmation.track(oldest_round)
 
     def report(self) -> DelaysReply:
-        now = time.monotonic()
+        now = runtime.monotonic()
         return DelaysReply(
             loop=self._loop.relative_to(now),
             disk=self._disk.relative_to(now),
@@ -209,14 +208,14 @@ class Replica:
         self._change_lock = asyncio.Lock()
         self._pending_change: _PendingChange | None = None
         self._leadership_waiters: list[asyncio.Future[None]] = []
-        self._leader_calls: set[asyncio.Timeout] = set()
+        self._leader_calls: OrderedSet[asyncio.Timeout] = OrderedSet()
         self._last_leadership = self._get_leadership()
         self._ready_term = -1
         self._leading_reported = False
         self._had_leader = False
         self._scheduled = False
         self._stopped = False
-        self._started_at = time.monotonic()
+        self._started_at = runtime.monotonic()
         self._last_recovered_index = raft.last_index
         self._rebuilt_index = 0
         """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
@@ -277,7 +276,7 @@ class Replica:
         progress = self._raft.progress.get(server_id)
         if progress is None:
             return (self.last_index, 0.0) if server_id == self.server_id else (RaftIndex(0), math.inf)
-        return RaftIndex(progress.counted_match), max(0.0, time.monotonic() - progress.last_contact)
+        return RaftIndex(progress.counted_match), max(0.0, runtime.monotonic() - progress.last_contact)
 
     def find_rebuilding_servers(self) -> Mapping[ServerId, int]:
         """Return the servers that are known to wait for their log (`raft.core`), and the last index that each has received."""
@@ -378,7 +377,7 @@ class Replica:
         The store may not be read while entries wait to be applied: a follower may have returned their results to a consistent
         read already.
         """
-        return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(time.monotonic())
+        return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(runtime.monotonic())
 
     def last_contact(self) -> float:
         """Return the seconds since the last message from the leader. 0 on the leader itself.
@@ -387,7 +386,7 @@ class Replica:
         """
         if self.is_leader:
             return 0.0
-        return max(self.space.full_seconds, time.monotonic() - max(self._raft.leader_contact, self._started_at))
+        return max(self.space.full_seconds, runtime.monotonic() - max(self._raft.leader_contact, self._started_at))
 
     async def wait_for_leadership_change(self, timeout: float) -> None:
         """Wait until the known leader changes or this server becomes a ready leader, but at most `timeout` seconds."""
@@ -570,7 +569,7 @@ class Replica:
         try:
             # The outcome of a write would be unknown if the target took over before it is committed.
             await self._proposals.finish_blocks(max(_MIN_FINISH_WRITES_SECONDS, self.timings.election_timeout))
-            self._raft.transfer_leadership(target, time.monotonic())
+            self._raft.transfer_leadership(target, runtime.monotonic())
         except NotLeader:
             raise NoLeader from None
         except RaftError as error:
@@ -589,7 +588,7 @@ class Replica:
         """Process messages of another server, in order. Raises `MessageRefused`, and skips the rest then."""
         if self._stopped:
             return
-        now = time.monotonic()
+        now = runtime.monotonic()
         if self.space.is_full:
             # This server cannot take over the leadership, because it cannot store its vote.
             messages = [message for message in messages if not isinstance(message, TimeoutNow)]
@@ -616,7 +615,7 @@ class Replica:
 
     def report_dead(self, server_id: ServerId) -> None:
         """Report that the process of a server has ended, so that a dead leader is replaced without waiting for the timeout."""
-        self._raft.report_dead(server_id, time.monotonic())
+        self._raft.report_dead(server_id, runtime.monotonic())
         self._schedule()
 
     # --- Snapshots ---
@@ -717,7 +716,7 @@ class Replica:
         try:
             if not self.is_frozen:
                 # Otherwise this server would start elections that it cannot finish, and no longer accept the leader.
-                self._raft.tick(time.monotonic())
+                self._raft.tick(runtime.monotonic())
             self._proposals.propose_to(self._raft)
             self._barriers.start_round(self._raft)
             self._process_ready()
@@ -749,7 +748,7 @@ class Replica:
 
     def _on_timer(self) -> None:
         self._timer = None
-        if time.monotonic() < self._raft.deadline():
+        if runtime.monotonic() < self._raft.deadline():
             self._set_timer()
         else:
             self._run_once()
@@ -797,12 +796,12 @@ class Replica:
             # No other write is running: `_next_ready` allows writes only while the writer is idle.
             self._persisted(write_id, messages)
             return
-        entries, hard_state, started = ready.entries, ready.hard_state, time.monotonic()
+        entries, hard_state, started = ready.entries, ready.hard_state, runtime.monotonic()
 
         def persisted() -> None:
-            self._metrics.raft_observer.record_log_write(time.monotonic() - started)
+            self._metrics.raft_observer.record_log_write(runtime.monotonic() - started)
             if self.is_leader:
-                self._metrics.raft_leader_dispatch_log.observe(time.monotonic() - started)
+                self._metrics.raft_leader_dispatch_log.observe(runtime.monotonic() - started)
                 self._metrics.raft_leader_dispatch_num_logs.set(len(entries))
                 self._update_delays()
             self._persisted(write_id, messages)
@@ -830,9 +829,9 @@ class Replica:
     def _apply(self) -> None:
         """Apply committed entries for at most `APPLY_BUDGET` seconds."""
         if self._to_apply:
-            started = time.monotonic()
+            started = runtime.monotonic()
             last = self._apply_entries(started + APPLY_BUDGET)
-            seconds = time.monotonic() - started
+            seconds = runtime.monotonic() - started
             self._metrics.raft_fsm_apply.observe(seconds)
             self._metrics.raft_observer.record_apply(seconds, has_completed_entry=last is not None)
             if last is not None:
@@ -862,7 +861,7 @@ class Replica:
                 break
             self._to_apply.popleft()
             count, last = count + 1, entry.index
-            if is_continued or last == self._last_recovered_index or time.monotonic() >= deadline:
+            if is_continued or last == self._last_recovered_index or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)
         return last
@@ -884,7 +883,7 @@ class Replica:
 
     def _may_be_old(self, entry: Entry) -> bool:
         """Return whether an entry may have been written before this server started."""
-        is_catching_up = not self.is_leader and time.monotonic() - self._started_at < _CATCH_UP_SECONDS
+        is_catching_up = not self.is_leader and runtime.monotonic() - self._started_at < _CATCH_UP_SECONDS
         return is_catching_up or entry.index <= self._last_recovered_index
 
     def _continue_application(self, entry: Entry, deadline: float) -> bool:
@@ -893,7 +892,7 @@ class Replica:
         self._application = application
         self._store.feed.time = "" if self._may_be_old(entry) else current_time()
         for _ in application.steps:
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 return False
         self._end_application()
         self._applied.add(len(application.results), len(entry.data))
@@ -981,7 +980,7 @@ class Replica:
         elif leader != previous_leader:
             self._log.info("leader changed", extra=fields(leader=leader or "unknown", term=term))
         while self._leader_calls:
-            self._leader_calls.pop().reschedule(0)
+            self._leader_calls.popitem()[0].reschedule(0)
         self._wake_leadership_waiters()
 
     def _wake_leadership_waiters(self) -> None:
@@ -1067,7 +1066,7 @@ class Replica:
         self._fail_waiting(OutcomeUnknown(f"{self.space.describe()}; the write may still take effect"))
         if self.is_leader:
             try:
-                self._raft.transfer_leadership(None, time.monotonic())
+                self._raft.transfer_leadership(None, runtime.monotonic())
             except RaftError:
                 # There is no other voter. If the transfer fails later, Raft ends the leadership itself.
                 pass

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -12,7 +11,7 @@ from discovery.model.identifiers import ServerId
 from discovery.raft.messages import InstallSnapshot
 from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import SnapshotStore
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport.raft.peers import RaftPeers
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -59,7 +58,7 @@ class SnapshotSender:
 
     async def _send(self, header: InstallSnapshot) -> None:
         target, index = header.target, header.meta.index
-        started = time.monotonic()
+        started = runtime.monotonic()
         try:
             chunks = self._track_progress(header, self._files.read_chunks(header.meta))
             meta = msgspec.msgpack.encode(header)
@@ -76,7 +75,7 @@ class SnapshotSender:
                 await asyncio.sleep(self._replica.timings.election_timeout)
             self._replica.report_snapshot_sent(target, False)
         else:
-            self._metrics.raft_replication_install_snapshot.observe(time.monotonic() - started)
+            self._metrics.raft_replication_install_snapshot.observe(runtime.monotonic() - started)
             self._log.info("snapshot sent", extra=fields(server=target, index=index))
             self._replica.report_snapshot_sent(target, True)
         finally:

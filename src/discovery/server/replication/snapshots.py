@@ -5,7 +5,6 @@ Capturing the state is a shallow copy on the event loop. A thread encodes and wr
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -16,7 +15,7 @@ from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgr
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
-from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps
+from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -63,7 +62,7 @@ class Snapshots:
         self._metrics = metrics
         self._log = log
         self._progress_log = RateLimitedLog(log)
-        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), time.monotonic())
+        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), runtime.monotonic())
         self._is_compacted = True
         """False while the log has entries that only lagging followers need."""
         self._retry_at = 0.0
@@ -87,10 +86,10 @@ class Snapshots:
     # --- Take ---
 
     async def _take_when_due(self) -> None:
-        checked_at = time.monotonic()
+        checked_at = runtime.monotonic()
         while True:
             await asyncio.sleep(min(self.policy.interval, _CHECK_INTERVAL))
-            now, snapshot = time.monotonic(), self._replica.snapshot
+            now, snapshot = runtime.monotonic(), self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
             if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
@@ -131,14 +130,14 @@ class Snapshots:
             await self._prepare_capture()
             if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
                 return
-            started = time.monotonic()
+            started = runtime.monotonic()
             try:
                 await self._take()
             except _StateReplaced:
                 self._log.info("snapshot cancelled, the state is being replaced")
             except OSError as error:
-                pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (time.monotonic() - started))
-                self._retry_at = time.monotonic() + pause
+                pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (runtime.monotonic() - started))
+                self._retry_at = runtime.monotonic() + pause
                 self._log.error(
                     "failed to take a snapshot, the log is not compacted; check the disk and its free space",
                     extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
@@ -156,7 +155,7 @@ class Snapshots:
             await self._replica.finish_entry()
 
     async def _take(self) -> None:
-        clock = time.monotonic
+        clock = runtime.monotonic
         started = clock()
         meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
         captured, drops = clock(), self._store.drops
@@ -194,7 +193,7 @@ class Snapshots:
             if self._store.drops != drops:
                 raise _StateReplaced
             yield chunk
-            time.sleep(_CHUNK_PAUSE)
+            runtime.sleep(_CHUNK_PAUSE)
 
     async def capture(self) -> tuple[SnapshotMeta, Snapshot]:
         """Return the metadata and a view of the current state, which the caller releases. Raises `RequestFailed`."""
@@ -289,7 +288,7 @@ class Snapshots:
 
     async def _replace_state(self, meta: SnapshotMeta) -> None:
         """Drop the state, load a stored snapshot, and restart the log after it. Reads wait or go to the leader meanwhile."""
-        started = time.monotonic()
+        started = runtime.monotonic()
         self._log.info("loading snapshot", extra=fields(index=meta.index, bytes=meta.size))
         try:
             await run_in_steps(self._store.install_snapshot(read_in_thread(self._files.read_chunks(meta))))
@@ -298,7 +297,7 @@ class Snapshots:
             self._replica.fail(error)
             return
         self._last = LastSnapshot(meta.size, self._measure_state(), started)
-        self._metrics.raft_fsm_restore.observe(time.monotonic() - started)
+        self._metrics.raft_fsm_restore.observe(runtime.monotonic() - started)
 
         def on_log_restarted() -> None:
             self._replica.snapshot_installed(meta)

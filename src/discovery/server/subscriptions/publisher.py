@@ -5,7 +5,6 @@ A subscription is a stale read. To bound its age, a server that has lost the lea
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context
@@ -21,7 +20,7 @@ from discovery.server.access.call import Call
 from discovery.server.access.catalog_reads import may_hide_instances, sees_instance, sees_service
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET
-from discovery.tasks import cancel_task, get_scheduler, start_task
+from discovery.tasks import OrderedSet, cancel_task, get_scheduler, runtime, start_task
 
 from .sources import find_missed, follow_datacenter, follow_store
 from .topics import Format, Topic, Update, Visibility
@@ -78,7 +77,7 @@ class Subscription:
         """Next update, if it is not from the history."""
         self._wakeup = asyncio.Event()
         self._error: DiscoveryError | None = None
-        self._interrupts: set[Callable[[], None]] = set()
+        self._interrupts: OrderedSet[Callable[[], None]] = OrderedSet()
         topic.subscribers.add(self._wakeup)
 
     @property
@@ -262,7 +261,7 @@ class Publisher:
                 token = await identities.resolve_token(request.token or ANONYMOUS_SECRET)
                 seconds = _MAX_RECHECK_SECONDS if self._is_primary else self._server.options.access.cache_ttl
                 if token is not None and token.expires:
-                    seconds = min(seconds, token.expires / 1e9 - time.time())
+                    seconds = min(seconds, token.expires / 1e9 - runtime.time())
                 await asyncio.sleep(max(_MIN_RECHECK_SECONDS, seconds))
         except DiscoveryError:
             # The next subscription gets the reason.
@@ -284,7 +283,7 @@ class Publisher:
 
     def _remove(self, key: _TopicKey, subscription: Subscription, task: asyncio.Task[None]) -> None:
         topic = subscription._topic
-        topic.subscribers.remove(subscription._wakeup)
+        topic.subscribers.discard(subscription._wakeup)
         if topic.subscribers:
             return
         cancel_task(task)

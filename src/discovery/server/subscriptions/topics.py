@@ -12,7 +12,7 @@ import msgspec
 from discovery.model.errors import DiscoveryError, ViewInvalid
 from discovery.model.records import CheckServiceNode
 from discovery.state.catalog_tables import Key
-from discovery.tasks import Pauses, in_batches
+from discovery.tasks import OrderedSet, Pauses, in_batches
 from discovery.wire import go_msgpack
 
 HISTORY_CHANGES = 512
@@ -132,7 +132,7 @@ class Topic:
         """Number of times that the source has published."""
         self.is_current = False
         """Whether the source knows of no change since then."""
-        self.subscribers: set[asyncio.Event] = set()
+        self.subscribers: OrderedSet[asyncio.Event] = OrderedSet()
         """Events that are set whenever the source publishes or fails."""
         self.error: DiscoveryError | None = None
         self._history_size = 0

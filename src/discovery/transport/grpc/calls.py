@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias
 
-from discovery.tasks import start_task
+from discovery.tasks import runtime, start_task
 from discovery.telemetry.instruments import Histogram
 from discovery.wire.grpc import GrpcError, Status
 
@@ -113,7 +112,7 @@ class Call(ABC):
         self._writable: asyncio.Event | None = None
         route.counts.started += 1
         if route.counts.durations is not None:
-            self._started_at = time.monotonic()
+            self._started_at = runtime.monotonic()
         if route.kind == "bidi_stream":
             self._requests: deque[bytes] = deque()
             self._arrived = asyncio.Event()
@@ -272,7 +271,7 @@ class Call(ABC):
         counts = self.route.counts
         counts.ended[status] += 1
         if counts.durations is not None:
-            counts.durations.observe(time.monotonic() - self._started_at)
+            counts.durations.observe(runtime.monotonic() - self._started_at)
         if self._task is not None:
             self._task.cancel()
             self._task = None

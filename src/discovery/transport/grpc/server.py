@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final, Protocol, cast, runtime_checkable
 
 from discovery.model.limits import ClientQuota, MemoryBudget
+from discovery.tasks import OrderedSet
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
 from discovery.wire.http2.frames import PREFACE
@@ -69,7 +70,7 @@ class Connections:
         self._options = options
         self._create_http = create_http
         self._find_refusal = find_refusal
-        self._open: set[_Connection] = set()
+        self._open: OrderedSet[_Connection] = OrderedSet()
         self._one_closed = asyncio.Event()
 
     def accept(self) -> asyncio.Protocol:
@@ -107,7 +108,7 @@ class Connections:
 
     def _remove(self, connection: _Connection) -> None:
         if connection in self._open:
-            self._open.remove(connection)
+            self._open.discard(connection)
             self.quota.release(connection.host)
             self._one_closed.set()
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from discovery.model.limits import MemoryBudget
-from discovery.tasks import client_address
+from discovery.tasks import OrderedSet, client_address
 from discovery.transport.connection import Connection
 
 from .calls import Router
@@ -32,7 +32,7 @@ class AgentConnections:
     def __init__(self, router: Router) -> None:
         self._router = router
         self._budget = MemoryBudget(_OPTIONS.budget_bytes)
-        self._open: set[GrpcConnection] = set()
+        self._open: OrderedSet[GrpcConnection] = OrderedSet()
 
     def accept(self) -> Connection:
         return _AgentConnection(GrpcConnection(self._router, _OPTIONS, self._budget), self._open)
@@ -46,7 +46,7 @@ class AgentConnections:
 class _AgentConnection(Connection):
     sends_first_message = True
 
-    def __init__(self, grpc: GrpcConnection, all_open: set[GrpcConnection]) -> None:
+    def __init__(self, grpc: GrpcConnection, all_open: OrderedSet[GrpcConnection]) -> None:
         super().__init__()
         self._grpc = grpc
         self._all_open = all_open

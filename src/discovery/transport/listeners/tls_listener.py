@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from discovery.model.limits import ClientQuota
-from discovery.tasks import keep_running, start_task
+from discovery.tasks import OrderedSet, keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
 
@@ -50,7 +50,7 @@ class TlsListener:
         self._name = name
         self._quota = quota
         self._handshakes = ClientQuota()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         self._spawn(keep_running(self._accept, listening))
 
     def close(self) -> None:

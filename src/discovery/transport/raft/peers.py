@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.identifiers import Address, ServerId, split_child_address
-from discovery.tasks import keep_running, start_task
+from discovery.tasks import OrderedSet, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -88,7 +88,7 @@ class RaftPeers:
         self._max_back_off = max_back_off
         self._max_buffer = max_buffer
         self._peers: dict[str, _Peer] = {}
-        self._inbound: set[Connection] = set()
+        self._inbound: OrderedSet[Connection] = OrderedSet()
         self._closed = False
 
     def accept(self) -> Connection:

@@ -9,7 +9,6 @@ import asyncio
 import logging
 import math
 import random
-import time
 from collections.abc import AsyncGenerator, Awaitable, Container, Sequence
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
@@ -34,7 +33,7 @@ from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.query import get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
-from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, start_task
+from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, runtime, start_task
 from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
@@ -80,7 +79,7 @@ class LeaderLookup:
 
     def select(self, server: str) -> str:
         """Return the address of the leader if it is known, else `server`. Ask `server` in the background if a lookup is due."""
-        now = time.monotonic()
+        now = runtime.monotonic()
         if now >= self._refresh_at and not self._tasks:
             self._refresh_at = now + REFRESH_SECONDS
             self._tasks.spawn(self._look_up(server))
@@ -95,7 +94,7 @@ class LeaderLookup:
         try:
             leader = await self._ask(server)
             if leader == server or (leader in self._servers and await self._ask(leader) == leader):
-                self._address, self._valid_until = leader, time.monotonic() + VALID_SECONDS
+                self._address, self._valid_until = leader, runtime.monotonic() + VALID_SECONDS
         except (RpcError, NoReply) as error:
             log.debug("failed to reach the leader, writes pass through another server", extra=fields(error=error))
 
@@ -204,7 +203,7 @@ class Forwarder(_Sender):
             return [None] * len(requests), {position: self.call(method, each) for position, each in enumerate(requests)}
         if len(requests) >= LARGE_GROUP and (method.write or not (requests[0].allow_stale or requests[0].require_consistent)):
             address = self._leader.select(address)
-        deadline = time.monotonic() + self._hold_time
+        deadline = runtime.monotonic() + self._hold_time
         outcomes = await self._batches.call_many(address, method, requests)
 
         async def handle_failure(error: RpcError | NoReply | SendAlone, request: Any) -> Any:
@@ -213,7 +212,7 @@ class Forwarder(_Sender):
                     return await self._batches.call_alone(address, method, request)
                 except _CALL_ERRORS as own_error:
                     error = own_error.with_traceback(None)
-            failure, remaining = _convert_failure(error, method), deadline - time.monotonic()
+            failure, remaining = _convert_failure(error, method), deadline - runtime.monotonic()
             if isinstance(failure, _Retry | OutcomeUnknown):
                 self._leader.forget(address)
             if isinstance(failure, _Retry):
@@ -268,7 +267,7 @@ class Forwarder(_Sender):
         )
         index = request.min_query_index
         while address := self._servers.first():
-            move_at = time.monotonic() + MOVE_SECONDS
+            move_at = runtime.monotonic() + MOVE_SECONDS
             message = msgspec.structs.replace(message, min_query_index=index, cursor=cursor)
             try:
                 async with aclosing(self._subscriptions.subscribe(address, message)) as updates:
@@ -276,7 +275,7 @@ class Forwarder(_Sender):
                         index, cursor = update.index, update.cursor
                         yield update
                         del update
-                        if time.monotonic() >= move_at and self._servers.first() != address:
+                        if runtime.monotonic() >= move_at and self._servers.first() != address:
                             break
             except RpcError as error:
                 if error.status == ViewInvalid.status:
@@ -306,8 +305,8 @@ class Forwarder(_Sender):
                     attempt = start_task(self._call(address, method, request), expected=(DiscoveryError, _Retry))
                     attempts[attempt] = address
                 timeout = LOOKUP_ATTEMPT_SECONDS if untried else None
-                done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                for attempt in done:
+                await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in [each for each in attempts if each.done()]:
                     address = attempts.pop(attempt)
                     try:
                         return attempt.result()

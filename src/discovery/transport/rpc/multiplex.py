@@ -2,12 +2,11 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, Final
 
-from discovery.tasks import client_address, get_scheduler, start_task
+from discovery.tasks import client_address, get_scheduler, runtime, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import HIGH_WATER_BYTES, WRITE_TIMEOUT_SECONDS, Connection
 from discovery.wire import yamux
@@ -100,7 +99,7 @@ class MultiplexedConnection(Connection):
         self._flush_scheduled = False
         if self.closing:
             return
-        end = time.monotonic() + _SEND_SECONDS
+        end = runtime.monotonic() + _SEND_SECONDS
         for _ in range(_MAX_WRITES):
             if not self._write(control_only=self.congested):
                 break
@@ -108,7 +107,7 @@ class MultiplexedConnection(Connection):
                 _limited_log.warning("closing connection, the peer does not read", peer=self.peer)
                 self.transport.abort()
                 return
-            if time.monotonic() > end:
+            if runtime.monotonic() > end:
                 self.schedule_flush()
                 break
         else:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.methods import Method
-from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_steps, start_task
+from discovery.tasks import OrderedSet, cancel_task, client_address, get_scheduler, run_in_steps, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -156,7 +156,7 @@ class RpcServer:
         self.limited_log = RateLimitedLog(log)
         self._decoding = asyncio.Semaphore(1)
         """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
-        self.connections: set[_MultiplexedCalls] = set()
+        self.connections: OrderedSet[_MultiplexedCalls] = OrderedSet()
         self.blocking_streams: dict[ReplyOutput, str] = {}
         """Streams whose current call is a blocking query or has many replies, with the cluster id that it has presented."""
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode
 from discovery.model.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
-from discovery.tasks import cancel_task, get_scheduler, start_task
+from discovery.tasks import OrderedSet, cancel_task, get_scheduler, start_task
 
 from .client import NoReply, ReplyReader, RpcError, RpcPool, ServerConnection
 
@@ -42,7 +42,7 @@ class _Heartbeat:
     """Heartbeat of one connection. It is received while there are subscriptions, and its failure ends them."""
 
     def __init__(self, connection: ServerConnection) -> None:
-        self.readers: set[ReplyReader[ServiceUpdate]] = set()
+        self.readers: OrderedSet[ReplyReader[ServiceUpdate]] = OrderedSet()
         self.latest = QueryMeta()
         self.error: RpcError | NoReply | None = None
         self.started = asyncio.Event()

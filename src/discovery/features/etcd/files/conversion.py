@@ -1,6 +1,5 @@
 """Conversion of etcd's database to a partial snapshot, which replaces the etcd store and keeps all other state."""
 
-import secrets
 import textwrap
 from collections.abc import Iterator
 from functools import cached_property
@@ -13,6 +12,7 @@ from discovery.model.feature import Schema
 from discovery.model.go_text import format_fields
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import Rows, Snapshot
+from discovery.tasks import runtime
 from discovery.wire import archive
 
 from .database import Database
@@ -32,7 +32,7 @@ class Conversion:
         self.database = database = Database(file)
         self.store = database.read_store()
         if self.store.auth.is_enabled:
-            self.store.auth.token_key = secrets.token_bytes(_TOKEN_KEY_BYTES)
+            self.store.auth.token_key = runtime.create_secret(_TOKEN_KEY_BYTES)
         self.meta = archive.ArchiveMeta(
             version=archive.VERSION,
             id=f"etcd-{database.revision}",

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -32,7 +31,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
 from discovery.server.context import ServerContext
 from discovery.storage.files import atomic_write, read_surviving_text
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .compaction import Compactor
@@ -83,7 +82,7 @@ class ServerBackend:
         self._log = server.log
         self._subscribers: list[Callable[[], None]] = []
         # The random start keeps them apart from those of other servers, and of earlier runs.
-        self._tracker_ids = itertools.count(1 + secrets.randbits(62))
+        self._tracker_ids = itertools.count(1 + runtime.current().secret_rng.getrandbits(62))
         self._forwarded_bytes = 0
         self._forwarding_ended = asyncio.Event()
         self._roster_sources: tuple[object, object] = (None, None)

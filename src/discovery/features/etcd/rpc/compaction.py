@@ -2,13 +2,13 @@
 
 import asyncio
 import logging
-import time
 from collections import deque
 from typing import Final
 
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _MIN_INTERVAL: Final = 1.0
@@ -25,13 +25,13 @@ class Compactor:
 
     async def run(self) -> None:
         """Check the history regularly, and compact it while this server leads."""
-        checked_at = time.monotonic()
+        checked_at = runtime.monotonic()
         while True:
             await asyncio.sleep(_MIN_INTERVAL)
             settings = self._find_settings()
             interval = min(_MAX_INTERVAL, settings.retention_seconds / _CHECKS_PER_RETENTION or _MAX_INTERVAL)
-            if time.monotonic() - checked_at >= interval:
-                checked_at = time.monotonic()
+            if runtime.monotonic() - checked_at >= interval:
+                checked_at = runtime.monotonic()
                 await self._check(settings)
 
     def _find_settings(self) -> o.PublishMember:
@@ -57,7 +57,7 @@ class Compactor:
 
     def _find_by_age(self, seconds: float) -> int:
         """Note the current revision. Return the newest one that was current `seconds` ago, or 0."""
-        samples, now = self._samples, time.monotonic()
+        samples, now = self._samples, runtime.monotonic()
         samples.append((now, self._backend.store.revision))
         while len(samples) > 1 and samples[1][0] <= now - seconds:
             samples.popleft()

@@ -5,7 +5,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -19,7 +18,7 @@ from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
 from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import Pauses, run_in_steps, runtime
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
 _LEASES_PER_CHECKPOINT: Final = 1000
@@ -141,7 +140,7 @@ class EtcdLeader:
         """Revoke the leases that expire, until this is cancelled."""
         while True:
             store = self._get_store()
-            timers = self._timers = LeaseTimers(store.leases, time.monotonic)
+            timers = self._timers = LeaseTimers(store.leases, runtime.monotonic)
             self._timers_term = self._replica.term
             store.on_lease_change = partial(timers.restart, is_renewal=False)
             try:

@@ -1,7 +1,6 @@
 """Changes of the Raft configuration and of the leader that clients of etcd's API request."""
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -19,6 +18,7 @@ from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
 from discovery.server.replication.address_proofs import sign
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -132,11 +132,11 @@ class Membership:
 
         Recent contact would include a server that has just failed. A server with a full disk replies, but stores nothing.
         """
-        replica, started, committed = self._replica, time.monotonic(), self._replica.commit_index
+        replica, started, committed = self._replica, runtime.monotonic(), self._replica.commit_index
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             await replica.read_barrier()
-            elapsed = time.monotonic() - started
+            elapsed = runtime.monotonic() - started
             running = (each for each in replica.configuration.ids() if replica.seconds_since_contact(each) <= elapsed)
             replying = {each for each in running if replica.follower_state(each)[0] >= committed}
             if are_enough(replying):

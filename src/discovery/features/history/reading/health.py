@@ -5,7 +5,6 @@ are combined if they begin close together. A combined period covers all its part
 """
 
 import sqlite3
-import time
 from typing import Final
 
 import msgspec
@@ -15,7 +14,7 @@ from discovery.features.history.schema import MAX_ROWS, REGISTERED, HealthPeriod
 from discovery.features.history.tables import FOREVER
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, runtime
 
 from .access import Visibility
 from .selection import format_time
@@ -64,8 +63,8 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
     """Return the periods that match a request, whether or not they are visible. Raises `InvalidRequest` if they are too many."""
     if not request.service:
         raise InvalidRequest("Invalid request: expected the name of a service")
-    deadline = time.monotonic() + MAX_SECONDS
-    connection.set_progress_handler(lambda: time.monotonic() > deadline, _STEPS_PER_CHECK)
+    deadline = runtime.monotonic() + MAX_SECONDS
+    connection.set_progress_handler(lambda: runtime.monotonic() > deadline, _STEPS_PER_CHECK)
     try:
         return _combine_periods(connection, request)
     except sqlite3.OperationalError as error:
@@ -78,7 +77,7 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
 
 def _combine_periods(connection: sqlite3.Connection, request: HistoryRequest) -> list[HealthPeriod]:
     since = request.since or 0
-    duration = (time.time_ns() // 1000 if request.until is None else request.until) - since
+    duration = (runtime.time_ns() // 1000 if request.until is None else request.until) - since
     parameters = {
         "since": since,
         "until": FOREVER if request.until is None else request.until,

@@ -4,7 +4,6 @@ import asyncio
 import base64
 import hashlib
 import sqlite3
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -20,7 +19,7 @@ from discovery.features.history.records import CATALOG, CHECKS, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import InvalidRequest
-from discovery.tasks import in_batches
+from discovery.tasks import in_batches, runtime
 
 from . import health
 from .access import Visibility
@@ -118,11 +117,11 @@ class HistoryReader:
 
     def _measure_stopped_seconds(self) -> int | None:
         gap = self._store.open_gap
-        return None if gap is None else int(time.time() - gap.start_time / SECOND)
+        return None if gap is None else int(runtime.time() - gap.start_time / SECOND)
 
     async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:
         """Find the first visible rows. Continue up to the next one after them, so that hidden rows cause no further page."""
-        deadline = time.monotonic() + MAX_PAGE_SECONDS
+        deadline = runtime.monotonic() + MAX_PAGE_SECONDS
         page: list[int] = []
         size = 0
         while ids:
@@ -135,7 +134,7 @@ class HistoryReader:
                 page.append(row_id)
                 size += row_bytes
             ids = remaining
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 break
         return _Found(page, ids)
 

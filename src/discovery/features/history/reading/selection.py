@@ -4,7 +4,6 @@ Each statement returns its rows as one JSON text, because the thread has to wait
 """
 
 import sqlite3
-import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -15,6 +14,7 @@ from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, TABLE
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.identifiers import fold
+from discovery.tasks import runtime
 
 _Columns: TypeAlias = tuple[Any, ...]
 
@@ -91,7 +91,7 @@ class Selection:
             "prefix": request.prefix.encode(),
             "omits_values": request.omits_values,
             "gap_start": open_gap and open_gap.start_time,
-            "gap_end": open_gap and max(open_gap.end_time, time.time_ns() // 1000),
+            "gap_end": open_gap and max(open_gap.end_time, runtime.time_ns() // 1000),
             "gap_reason": open_gap and str(open_gap.reason),
             "gap_tables": open_gap and " ".join(open_gap.tables),
         }
@@ -152,7 +152,7 @@ def find_start(connection: sqlite3.Connection, table: str) -> str:
     times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES)
     removed = "SELECT complete_since FROM totals WHERE name = :table"
     start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
-    parameters = {"table": table, "now": time.time_ns() // 1000}
+    parameters = {"table": table, "now": runtime.time_ns() // 1000}
     return str(connection.execute(f"SELECT {format_time('start')} FROM ({start})", parameters).fetchone()[0])
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from itertools import product
@@ -14,6 +13,7 @@ from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.model.errors import DiscoveryError
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .writer import CATALOG_TABLES, KEY_TABLES, Position, Progress, Writer
@@ -46,7 +46,7 @@ class Source(Protocol):
 
 def read_clock() -> int:
     """Return the Unix time in microseconds."""
-    return time.time_ns() // 1000
+    return runtime.time_ns() // 1000
 
 
 class Followers:

@@ -1,7 +1,6 @@
 """Reads of a server that give a recorder the changes after an index, or the whole state if the change feed no longer has them."""
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -23,7 +22,7 @@ from discovery.state import catalog
 from discovery.state.change_feed import Transition
 from discovery.state.tables import Steps
 from discovery.state.watches import PREFIX
-from discovery.tasks import run_in_steps
+from discovery.tasks import run_in_steps, runtime
 
 MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
@@ -100,7 +99,7 @@ class ChangeSource:
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         store, after, prefixes = self._store, request.min_query_index, tuple(request.prefixes)
-        deadline = time.monotonic() + self._limit_wait(request.max_query_time)
+        deadline = runtime.monotonic() + self._limit_wait(request.max_query_time)
         can_move = request.is_part and not request.max_index
         await self._server.replica.finish_entry()
         while True:
@@ -110,7 +109,7 @@ class ChangeSource:
             if loss := self._find_loss(after, is_complete=store.feed.is_complete_after(after)):
                 return r.KeyChanges(index=store.index, loss=loss, excluded=excluded)
             changes = [change for change in store.feed.list_keys_after(after) if change[1].startswith(prefixes)]
-            if changes or time.monotonic() >= deadline:
+            if changes or runtime.monotonic() >= deadline:
                 return replace(self._describe_keys(changes[::-1]), excluded=excluded)
             after = store.index
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)

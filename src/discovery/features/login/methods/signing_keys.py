@@ -1,7 +1,6 @@
 """Public keys that verify the signatures of JWTs: fixed keys, a key set at a URL, or the one that an OIDC provider names."""
 
 import asyncio
-import time
 from typing import Any, Final, TypeAlias
 
 import jwt
@@ -9,6 +8,8 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from cryptography.x509 import load_pem_x509_certificate
+
+from discovery.tasks import runtime
 
 from .json_client import ProviderFailed, request_json
 
@@ -58,11 +59,11 @@ class RemoteKeys:
     async def get(self, key_id: str, algorithm: str) -> KeySet:
         """Return the key set. Fetch it again if it is old, or does not contain a key for this header. Raises `ProviderFailed`."""
         async with self._lock:
-            age = time.monotonic() - self._fetched_at
+            age = runtime.monotonic() - self._fetched_at
             is_unknown = not self._keys.find(key_id, algorithm)
             if age > _MAX_AGE_SECONDS or (is_unknown and age > _MIN_AGE_SECONDS):
                 self._keys = await self._fetch()
-                self._fetched_at = time.monotonic()
+                self._fetched_at = runtime.monotonic()
             return self._keys
 
     async def _fetch(self) -> KeySet:

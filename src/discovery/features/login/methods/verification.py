@@ -3,14 +3,13 @@
 Libraries for cryptography and HTTP are imported by the first login.
 """
 
-import time
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import AuthMethod
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import load_module
+from discovery.tasks import load_module, runtime
 from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, KUBERNETES, Attributes, ServiceAccount, from_service_account
@@ -55,7 +54,7 @@ class LoginVerifier:
             raise InvalidClaim(f"the signature algorithm is {algorithm!r}, expected {' or '.join(allowed)} (JWTSupportedAlgs)")
         keys = await self._load_keys(config, key_id, algorithm)
         claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
-        check_claims(claims, config, time.time(), keys.issuer)
+        check_claims(claims, config, runtime.time(), keys.issuer)
         return map_claims(claims, config)
 
     async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":

@@ -9,7 +9,6 @@ Source: Consul documentation, auto-encryption.
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -21,7 +20,7 @@ from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, 
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, NoServers
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import Pacing, follow, load_module
+from discovery.tasks import Pacing, follow, load_module, runtime
 from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError
@@ -113,7 +112,7 @@ class CertificateRequester:
         renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
 
         async def read(index: int) -> int | None:
-            if (remaining := renew_at - time.time()) <= 0:
+            if (remaining := renew_at - runtime.time()) <= 0:
                 return None
             query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
             roots = await self._delegate.call(CONNECT_CA_ROOTS, query)

@@ -6,8 +6,6 @@ With the provider `vault`, the keys are in Vault (`vault.py`), and the log has o
 """
 
 import asyncio
-import time
-import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -48,7 +46,7 @@ from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLe
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, find_servers
 from discovery.server.context import ServerContext
-from discovery.tasks import load_module
+from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
 
 from .primary import PrimaryDatacenter
@@ -192,7 +190,7 @@ class CertificateAuthority:
             seconds = _PRUNE_INTERVAL_SECONDS
             if self._read_settings().provider == VAULT:
                 # The intermediate may become due during the check.
-                started = time.time_ns()
+                started = runtime.time_ns()
                 if not await self._attempt(self._check_vault):
                     continue
                 due = (renewal_time(_find_active(self._read()[1])) - started) / 1e9
@@ -231,8 +229,8 @@ class CertificateAuthority:
         return True
 
     def _warn(self, text: str, error: RequestFailed) -> None:
-        if time.monotonic() >= self._warn_at.get(text, 0.0):
-            self._warn_at[text] = time.monotonic() + _WARN_AFTER_SECONDS
+        if runtime.monotonic() >= self._warn_at.get(text, 0.0):
+            self._warn_at[text] = runtime.monotonic() + _WARN_AFTER_SECONDS
             self._log.warning(text, extra=fields(error=error, retry_seconds=_VAULT_RETRY_SECONDS))
 
     async def _wait_for_request(self) -> None:
@@ -264,7 +262,7 @@ class CertificateAuthority:
     async def _store_initial_settings(self) -> None:
         stored = self._store.feature(MeshState).connect_ca.authority().value
         authority = schema.CaAuthority(
-            cluster_id=str(self._config.get(_CLUSTER_ID) or (stored.cluster_id if stored else uuid.uuid4())),
+            cluster_id=str(self._config.get(_CLUSTER_ID) or (stored.cluster_id if stored else runtime.create_uuid())),
             provider=self._provider,
             config=self._build_initial_config(),
             has_configured_key=bool(parse_settings(self._config).private_key),
@@ -305,7 +303,7 @@ class CertificateAuthority:
         async with self._change_lock:
             await self._replica.finish_entry()
             authority, roots = self._read()
-            remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
+            remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, runtime.time_ns())
             if len(remaining) < len(roots):
                 await self._store_change(authority, remaining)
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
@@ -380,7 +378,7 @@ class CertificateAuthority:
             cross_signed = await self._cross_sign(root, _find_active(rows), current, authority.force_without_cross_signing)
         signer = await vault.run(vault.open_intermediate, root, cross_signed, authority.cluster_id)
         signer = next((row for row in rows if row.active and row.root_cert == signer.root_cert), signer)
-        return merge(rows, [root], signer, time.time_ns())
+        return merge(rows, [root], signer, runtime.time_ns())
 
     async def _sign_with_vault(self, request: "SigningRequest", index: int) -> schema.IssuedCertificate:
         authority, rows = self._read()
@@ -411,7 +409,7 @@ class CertificateAuthority:
             if signer is not None and is_intermediate(signer):
                 # Services must trust a new root even if it then refuses to sign.
                 await self._store_signer(authority, signer, remote)
-            is_due = needs_intermediate(signer, root, time.time_ns())
+            is_due = needs_intermediate(signer, root, runtime.time_ns())
             if not is_due and authority.provider == VAULT:
                 vault = await self._connect(authority)
                 found = await vault.run(vault.find_intermediate, root, ())
@@ -452,7 +450,7 @@ class CertificateAuthority:
 
     async def _store_signer(self, authority: schema.CaAuthority, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
         await self._replica.finish_entry()
-        rows, now = self._store.feature(MeshState).connect_ca.roots().value, time.time_ns()
+        rows, now = self._store.feature(MeshState).connect_ca.roots().value, runtime.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
             await self._store_change(authority, merged)
@@ -533,7 +531,7 @@ class CertificateAuthority:
         if settings.root_cert:
             return key, await asyncio.to_thread(certificates.describe_root, settings.root_cert, key, cluster_id)
         lifetime = int(settings.root_ttl)
-        return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, time.time_ns(), lifetime)
+        return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, runtime.time_ns(), lifetime)
 
     async def _rotate(
         self, roots: list[schema.CaRoot], new: schema.CaRoot, current: schema.CaAuthority, is_forced: bool
@@ -543,7 +541,7 @@ class CertificateAuthority:
             raise InvalidSettings("this root certificate was used before: create a new one")
         old = find_signer(roots)
         cross_signed = await self._cross_sign(new, old, current, is_forced) if old is not None else []
-        return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed or None)]
+        return [*(retire(root, runtime.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed or None)]
 
     async def _cross_sign(
         self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority, is_optional: bool
@@ -564,7 +562,7 @@ class CertificateAuthority:
             return []
         serial = await self._propose(schema.CaSerial())
         cross_sign = (await load_certificates()).cross_sign
-        return [await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, time.time_ns())]
+        return [await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, runtime.time_ns())]
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
@@ -585,7 +583,7 @@ class CertificateAuthority:
             if authority.provider == VAULT:
                 return await self._sign_with_vault(request, serial)
             root, lifetime = _find_active(roots), int(settings.leaf_ttl)
-            return await asyncio.to_thread(sign, request, root, authority.private_key, serial, time.time_ns(), lifetime)
+            return await asyncio.to_thread(sign, request, root, authority.private_key, serial, runtime.time_ns(), lifetime)
 
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
@@ -600,7 +598,7 @@ class CertificateAuthority:
         if is_intermediate(root):
             raise InvalidRequest(_NO_OWN_ROOT)
         lifetime = int(_parse_stored(authority).intermediate_ttl)
-        return await asyncio.to_thread(sign, csr, root, authority, serial, time.time_ns(), lifetime)
+        return await asyncio.to_thread(sign, csr, root, authority, serial, runtime.time_ns(), lifetime)
 
 
 def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:

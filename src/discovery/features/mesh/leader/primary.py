@@ -1,7 +1,6 @@
 """Requests of the leader of a secondary datacenter to the primary one."""
 
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, Request
 from discovery.server.access.remote_tokens import CallDatacenter
-from discovery.tasks import Pacing, follow
+from discovery.tasks import Pacing, follow, runtime
 from discovery.telemetry import fields
 
 _WAIT_NS: Final = 60 * 10**9
@@ -62,8 +61,8 @@ class PrimaryDatacenter:
 
         def on_error(error: DiscoveryError, _seconds: float) -> None:
             nonlocal last_error, warn_at
-            if error.text != last_error or time.monotonic() >= warn_at:
+            if error.text != last_error or runtime.monotonic() >= warn_at:
                 self._log.warning(warning, extra=fields(primary_datacenter=self.name, error=error))
-                last_error, warn_at = error.text, time.monotonic() + _WARNING_INTERVAL_SECONDS
+                last_error, warn_at = error.text, runtime.monotonic() + _WARNING_INTERVAL_SECONDS
 
         await follow(read, _PACING, on_error, is_fatal=lambda error: isinstance(error, NoLeader))

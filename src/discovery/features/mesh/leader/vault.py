@@ -5,9 +5,7 @@ those of Consul's provider. Source: Vault's HTTP API of the PKI secrets engine.
 """
 
 import asyncio
-import secrets
 import ssl
-import time
 import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +24,7 @@ from discovery.features.mesh.ca.settings import AuthoritySettings, Mount, VaultR
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
 from discovery.model.errors import RequestFailed
 from discovery.model.redaction import Redactor
+from discovery.tasks import runtime
 
 T = TypeVar("T")
 
@@ -257,7 +256,7 @@ class Vault:
         self._call(mount, f"roles/{_ROLE}", role)
         try:
             signer = certificates.describe_intermediate(certificate, "", root, cross_signed)
-            if needs_intermediate(signer, root, time.time_ns()):
+            if needs_intermediate(signer, root, runtime.time_ns()):
                 return None
             # Before Vault 1.11, an interrupted renewal leaves the old certificate without its key.
             csr, _ = certificates.create_signing_request(service_uri("test.invalid", "test", "test"))
@@ -313,13 +312,13 @@ class Vault:
 
 
 def _name_authority(kind: str, cluster_id: str) -> dict[str, object]:
-    name = f"{kind}-{secrets.token_hex(4)}.vault.ca.{cluster_id[:8]}.consul"
+    name = f"{kind}-{runtime.create_secret(4).hex()}.vault.ca.{cluster_id[:8]}.consul"
     return {"common_name": name, "exclude_cn_from_sans": True, "uri_sans": authority_uri(trust_domain(cluster_id))}
 
 
 def _limit(lifetime: int, issuer: CaRoot) -> int:
     """Return a lifetime that ends before that of the issuer, as Vault requires. Raises `VaultRefused` if that has expired."""
-    remaining = issuer.not_after - time.time_ns() - int(_REQUEST_SECONDS * 10**9)
+    remaining = issuer.not_after - runtime.time_ns() - int(_REQUEST_SECONDS * 10**9)
     if remaining < 10**9:
         raise VaultRefused(f"the certificate of the authority in Vault expires at {issuer.not_after}: rotate the root")
     return min(lifetime, remaining)

@@ -1,6 +1,5 @@
 """RPC endpoints of the mesh with their access rules, and the start of its leader tasks."""
 
-import time
 from importlib import import_module
 
 from discovery.config.options import Options
@@ -15,6 +14,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 from . import entries, proxies, topology
@@ -62,10 +62,10 @@ def _report_expiry(metrics: Metrics, store: StateStore) -> None:
 
 
 def _seconds_left(certificate: CaRoot | None) -> float:
-    return 0.0 if certificate is None else certificate.not_after / 1e9 - time.time()
+    return 0.0 if certificate is None else certificate.not_after / 1e9 - runtime.time()
 
 
 def _seconds_overdue(signer: CaRoot | None) -> float:
     if signer is None or not is_intermediate(signer):
         return 0.0
-    return max(0.0, time.time() - renewal_time(signer) / 1e9)
+    return max(0.0, runtime.time() - renewal_time(signer) / 1e9)

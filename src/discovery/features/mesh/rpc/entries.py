@@ -2,9 +2,7 @@
 
 import asyncio
 import logging
-import uuid
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -34,7 +32,7 @@ from discovery.server.execution.selection import Selection, filter_rows
 from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
-from discovery.tasks import in_batches, load_module
+from discovery.tasks import in_batches, load_module, runtime
 from discovery.telemetry import fields
 from discovery.transport.filtering import load_parser
 from discovery.wire.consul_forms import check_field
@@ -148,12 +146,12 @@ def _validate_intention(normalize: _Normalize, request: schema.IntentionRequest)
     intention = request.intention
     if intention is None:
         raise InvalidRequest("Must provide an intention")
-    now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    now = runtime.now().isoformat().replace("+00:00", "Z")
     intention = replace(intention, updated_at=now)
     if request.op == "create":
         if intention.id:
             raise InvalidRequest("ID must be empty when creating a new intention")
-        intention = replace(intention, id=str(uuid.uuid4()), created_at=now)
+        intention = replace(intention, id=runtime.create_uuid(), created_at=now)
     elif request.op == "upsert":
         intention = _normalize_named_intention(normalize, intention)
     return schema.IntentionChange(replace(request, token="", intention=intention))

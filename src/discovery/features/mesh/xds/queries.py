@@ -8,7 +8,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeV
 
 from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.tasks import Pacing, cancel_task, follow, keep_running, report_failure, start_task
+from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
 
 _log = logging.getLogger("discovery.xds")
@@ -30,7 +30,7 @@ class Query(Generic[T]):
     def __init__(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
         self.value: T | None = None
         self.error: DiscoveryError | None = None
-        self.subscribers: set[asyncio.Event] = set()
+        self.subscribers: OrderedSet[asyncio.Event] = OrderedSet()
         self._task = start_task(keep_running(self._run, read))
 
     @property

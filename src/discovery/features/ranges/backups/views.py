@@ -4,7 +4,6 @@ A view belongs to the process, not to the replica. So it outlasts an election, a
 """
 
 import asyncio
-import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ from discovery.model.requests import Empty
 from discovery.server.context import GroupContext
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, run_in_steps
+from discovery.tasks import BackgroundTasks, run_in_steps, runtime
 
 HOLD_SECONDS: Final = 60.0
 """Time after which a process releases the view of a server that has failed."""
@@ -67,7 +66,7 @@ class Views:
     async def open(self, group: GroupContext, address: str, request: b.OpenViewRequest) -> b.OpenViewReply:
         """Open a view of a replica in this process, which has `address`. Raises `Moved`."""
         await group.replica.finish_entry()
-        name = str(uuid.uuid4())
+        name = runtime.create_uuid()
         view = self._views[name] = _View(group.store, request.span)
         try:
             return b.OpenViewReply(view=name, address=address, size=await run_in_steps(view.snapshot.measure()))

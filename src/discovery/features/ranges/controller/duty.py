@@ -1,7 +1,6 @@
 """The task of the main leader that changes the range table."""
 
 import math
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -21,6 +20,7 @@ from discovery.features.ranges.state import TABLE
 from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import OtherGroups
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .reports import Reports
@@ -85,8 +85,8 @@ class Controller:
                 self._warn_of_blocked_prefixes()
                 await self._balance_leaders()
                 if (latest := self.reports.get_survey().table.index) != index:
-                    index, changed_at = latest, time.monotonic()
-                is_busy = time.monotonic() - changed_at < _BUSY_SECONDS
+                    index, changed_at = latest, runtime.monotonic()
+                is_busy = runtime.monotonic() - changed_at < _BUSY_SECONDS
                 await self._link.wait([TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
         finally:
             self.reports.forget()
@@ -108,18 +108,18 @@ class Controller:
 
     async def _balance_leaders(self) -> None:
         survey = self.reports.get_survey()
-        if time.monotonic() < self._next_transfer or not (chosen := choose_new_leader(survey)):
+        if runtime.monotonic() < self._next_transfer or not (chosen := choose_new_leader(survey)):
             return
         row, replica = chosen
         details = {"range": row.id, "server": survey.get_server(replica.server).name}
         try:
             await self._call_range(row.id, HAND_OVER, HandOverRequest(replica_id=replica.id))
         except DiscoveryError as error:
-            self._next_transfer = time.monotonic() + _FAILED_TRANSFER_SECONDS
+            self._next_transfer = runtime.monotonic() + _FAILED_TRANSFER_SECONDS
             values = fields(**details, error=error, retry_seconds=_FAILED_TRANSFER_SECONDS)
             self._log.warning("leadership of range not transferred, will retry", extra=values)
         else:
-            self._next_transfer = time.monotonic() + REPORT_SECONDS
+            self._next_transfer = runtime.monotonic() + REPORT_SECONDS
             self._log.info("leadership of range transferred for balance", extra=fields(**details))
 
     async def _cancel_needless_move(self) -> None:

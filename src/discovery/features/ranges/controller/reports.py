@@ -1,7 +1,6 @@
 """Collection of the servers' reports at the main leader. They are not replicated."""
 
 import asyncio
-import time
 from typing import Final
 
 from discovery.features.ranges.logic.deadlines import Deadlines
@@ -14,6 +13,7 @@ from discovery.model.requests import Request
 from discovery.model.server_members import find_servers
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
+from discovery.tasks import runtime
 
 _MIN_TIMEOUT_SECONDS: Final = 3.0
 
@@ -51,7 +51,7 @@ class Reports:
             replies = await asyncio.gather(*map(self._request_report, peers))
             self._replicas = {each.id: each for reply in replies if reply is not None for each in reply.replicas}
             self._update_servers({peer.id: reply for peer, reply in zip(peers, replies, strict=True)})
-            self._deadlines.update(self.get_survey(), time.monotonic(), self._server.agent_options.ranges.repair_after)
+            self._deadlines.update(self.get_survey(), runtime.monotonic(), self._server.agent_options.ranges.repair_after)
             self._update_boundaries()
             self.are_known = True
 
@@ -80,7 +80,7 @@ class Reports:
             self._servers[server_id] = view
 
     def _update_boundaries(self) -> None:
-        now, survey = time.monotonic(), self.get_survey()
+        now, survey = runtime.monotonic(), self.get_survey()
         keys = (key for prefix in survey.table.prefixes for key, _, _ in list_small_neighbours(survey, prefix))
         self._small_since = {key: self._small_since.get(key, now) for key in keys}
         merge_after = self._server.agent_options.ranges.merge_after

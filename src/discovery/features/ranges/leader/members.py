@@ -1,7 +1,6 @@
 """Changes of a range's Raft configuration, and the report of each replica."""
 
 import asyncio
-import time
 from contextlib import suppress
 from typing import Final
 
@@ -14,6 +13,7 @@ from discovery.features.ranges.schema.leader import READ_TABLE, HandOverRequest
 from discovery.features.ranges.state import State
 from discovery.model.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 _MAX_TRAILING_ENTRIES: Final = 250
@@ -30,7 +30,7 @@ class Members:
         self._replica = group.replica
         self._committed: Configuration | None = None
         """Configuration before a change that is in progress. The controller must not act on one that could be withdrawn."""
-        self._counted = time.monotonic(), 0.0
+        self._counted = runtime.monotonic(), 0.0
         self._write_rate = 0.0
 
     def report(self) -> ReplicaReport:
@@ -49,7 +49,7 @@ class Members:
         )
 
     def _measure_write_rate(self) -> float:
-        now, total = time.monotonic(), self._group.metrics.raft_apply.total
+        now, total = runtime.monotonic(), self._group.metrics.raft_apply.total
         then, earlier = self._counted
         if now - then >= _RATE_SECONDS:
             self._counted, self._write_rate = (now, total), round((total - earlier) / (now - then), 1)

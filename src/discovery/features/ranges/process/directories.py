@@ -8,7 +8,6 @@ import errno
 import logging
 import re
 import shutil
-import time
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from typing import Final
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
 from discovery.storage.log import OWNER, LogStore
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .addresses import raft_id
@@ -61,7 +61,7 @@ class Directories:
             if not is_used:
                 log_store.claim(raft_id(replica_id))
         if is_used:
-            renamed = directory.rename(directory.with_name(f"{directory.name}.old-{time.time_ns()}"))
+            renamed = directory.rename(directory.with_name(f"{directory.name}.old-{runtime.time_ns()}"))
             _log.warning(
                 "directory has a range of another cluster; delete it unless you need it", extra=fields(directory=renamed)
             )

@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import random
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,6 +24,7 @@ from discovery.server.leader.cluster_id import ClusterIdCreator
 from discovery.server.leader.duties import LeaderTasks
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import PortLimits
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 
@@ -89,7 +88,7 @@ class RangeGroup(GroupContext):
 
     def list_fresher_voters(self) -> list[ServerId]:
         """Return the voters whose servers are fresher. A leader omits silent ones: the range would otherwise be unavailable."""
-        replica, fresher = self.replica, self.host.server_check.freshness.list_fresher(time.monotonic())
+        replica, fresher = self.replica, self.host.server_check.freshness.list_fresher(runtime.monotonic())
         return [
             voter
             for address, voter in self.map_other_voters().items()
@@ -159,7 +158,7 @@ class RunningReplica:
             leader_link=_NoForwarding(),
             forward_to_datacenter=_refuse_datacenter,
             hold_time=0,
-            rng=random.Random(),
+            rng=runtime.current().rng,
             metrics=metrics,
             log=log,
         )

@@ -7,7 +7,6 @@ again while calls wait, and ends them if another replica has taken over.
 
 import asyncio
 import math
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -17,7 +16,7 @@ from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import is_blocking, reduce_wait
 from discovery.model.requests import Empty, QueryOptions
-from discovery.tasks import BackgroundTasks, replace_outcomes
+from discovery.tasks import BackgroundTasks, replace_outcomes, runtime
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BatchClient, SendAlone
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
@@ -79,7 +78,7 @@ class GroupClient:
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
         target = self._get_target(range_id, method, requests[0])
-        address, started = target.address, time.monotonic()
+        address, started = target.address, runtime.monotonic()
         if not address:
             return await replace_outcomes(
                 [None] * len(requests), {position: self.call(range_id, method, each) for position, each in enumerate(requests)}
@@ -102,12 +101,12 @@ class GroupClient:
         return await replace_outcomes(outcomes, repeated) if repeated else outcomes
 
     async def _call(self, send: Callable[..., Awaitable[Any]], range_id: int, method: Method[Any, Any], request: Any) -> Any:
-        target, deadline = self._get_target(range_id, method, request), time.monotonic() + self._hold_time
+        target, deadline = self._get_target(range_id, method, request), runtime.monotonic() + self._hold_time
         check_seconds = _BLOCKING_CHECK_SECONDS if is_blocking(request) else _CHECK_SECONDS
         has_failed = False
         while True:
             if address := target.address or await target.find():
-                started = time.monotonic()
+                started = runtime.monotonic()
                 try:
                     return await target.wait_for(send(address, bind_method(method, range_id), request), address, check_seconds)
                 except (RpcError, NoReply) as error:
@@ -117,12 +116,12 @@ class GroupClient:
                 has_failed = has_failed or target.search_failed_at > started
                 if is_blocking(request) or not has_failed:
                     # The wait for a leader begins only now.
-                    deadline += time.monotonic() - started
-                request = reduce_wait(request, time.monotonic() - started)
+                    deadline += runtime.monotonic() - started
+                request = reduce_wait(request, runtime.monotonic() - started)
                 if not has_failed:
                     has_failed = True
                     continue
-            if time.monotonic() >= deadline:
+            if runtime.monotonic() >= deadline:
                 raise target.explain_absence()
             await asyncio.sleep(_RETRY_SECONDS)
 
@@ -199,7 +198,7 @@ class _Target:
                 return outcome
             reasons.append(outcome.reason)
         self.address, self.failure = Address(""), "; ".join(sorted(reasons)) or "none of its replicas is known"
-        self.search_failed_at = time.monotonic()
+        self.search_failed_at = runtime.monotonic()
         return self.address
 
     def explain_absence(self) -> NoLeader:
@@ -226,7 +225,7 @@ class _Target:
             self._tasks.spawn(self._check_while_calls_wait())
         try:
             async with limit:
-                self._calls[limit] = address, time.monotonic(), check_seconds
+                self._calls[limit] = address, runtime.monotonic(), check_seconds
                 return await call
         except TimeoutError:
             raise NoReply(address, sent=True, reason="no reply, and the replica no longer executes requests") from None
@@ -240,7 +239,7 @@ class _Target:
                 await asyncio.sleep(_CHECK_SECONDS / 2)
                 if not self._calls:
                     return
-                now = time.monotonic()
+                now = runtime.monotonic()
                 due = {address for address, started, seconds in self._calls.values() if max(started, checked_at) + seconds <= now}
                 for address in due:
                     checked_at = now
@@ -255,7 +254,7 @@ class _Target:
         except NoLeader:
             if (successor := await self.find()) != address:
                 # Probes of suspended replicas take seconds, which count.
-                started_before = now if successor else min(now, time.monotonic() - _GIVE_UP_SECONDS)
+                started_before = now if successor else min(now, runtime.monotonic() - _GIVE_UP_SECONDS)
                 for limit, (called, started, _) in list(self._calls.items()):
                     if called == address and started <= started_before:
                         del self._calls[limit]

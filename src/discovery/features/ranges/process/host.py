@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import socket
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -33,7 +32,7 @@ from discovery.server.replication.peers_file import PEERS_FILE
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.storage.files import atomic_write
-from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
+from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import InvalidTls, Tls
@@ -120,7 +119,7 @@ class ReplicaHost:
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Ask the server about a token. Wait long enough that `acl.down_policy` decides only if no other replica takes over."""
-        remaining = self.server_check.freshness.confirmed_at + _HAND_OVER_SECONDS - time.monotonic()
+        remaining = self.server_check.freshness.confirmed_at + _HAND_OVER_SECONDS - runtime.monotonic()
         try:
             async with asyncio.timeout(_HAND_OVER_SECONDS if request.allow_stale else max(_MIN_LOOKUP_SECONDS, remaining)):
                 return await self.call_main(methods.ACL_PERMISSIONS, request)

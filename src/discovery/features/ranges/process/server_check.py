@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
@@ -13,7 +12,7 @@ from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, FIND_SESSI
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
 from discovery.model.requests import Empty
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, runtime
 
 from .group_client import GroupClient
 from .server_link import ServerLink
@@ -49,39 +48,39 @@ class ServerCheck:
 
     def get_age(self, _request: Empty) -> float:
         """Reply to `CONFIRMATION_AGE`."""
-        return time.monotonic() - self.freshness.confirmed_at
+        return runtime.monotonic() - self.freshness.confirmed_at
 
     async def _confirm_repeatedly(self) -> None:
         while True:
-            started = time.monotonic()
+            started = runtime.monotonic()
             # `_update` reports a failure if it is one of this server. The servers report an outage of the main group.
             with suppress(DiscoveryError, TimeoutError):
                 async with asyncio.timeout(_READ_SECONDS):
                     await self._link.call(FIND_SESSIONS, SessionsRequest(require_consistent=True))
                 self.freshness.confirm(started)
                 self._update()
-            await asyncio.sleep(started + CHECK_SECONDS - time.monotonic())
+            await asyncio.sleep(started + CHECK_SECONDS - runtime.monotonic())
 
     async def _compare_repeatedly(self, tasks: BackgroundTasks) -> None:
         while True:
             await asyncio.sleep(CHECK_SECONDS / 2)
             self._update()
-            if self.freshness.is_behind(time.monotonic()):
+            if self.freshness.is_behind(runtime.monotonic()):
                 for peer in set(self._list_peers()) - self._asked:
                     self._asked.add(peer)
                     tasks.spawn(self._ask(peer))
 
     async def _ask(self, peer: Address) -> None:
-        started = time.monotonic()
+        started = runtime.monotonic()
         with suppress(DiscoveryError):
             age = await self._groups.call_process(peer, CONFIRMATION_AGE, Empty())
-            self.freshness.record(peer, started - age, time.monotonic())
+            self.freshness.record(peer, started - age, runtime.monotonic())
             self._update()
         await asyncio.sleep(CHECK_SECONDS)
         self._asked.remove(peer)
 
     def _update(self) -> None:
-        is_outdated = bool(self.freshness.list_fresher(time.monotonic()))
+        is_outdated = bool(self.freshness.list_fresher(runtime.monotonic()))
         if is_outdated and not self.is_outdated.is_set():
             self.is_outdated.set()
             _log.warning(

@@ -1,7 +1,6 @@
 """The `KeyRouter` of servers and client agents."""
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
@@ -20,7 +19,7 @@ from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import is_blocking, reduce_wait, resume_query
 from discovery.model.server_members import Member
-from discovery.tasks import cancel_task, replace_outcomes, start_task
+from discovery.tasks import cancel_task, replace_outcomes, runtime, start_task
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.server import caller
 
@@ -77,7 +76,7 @@ class AgentGroups:
         return addresses.list_addresses(self._get_table().find_range(range_id), self._servers)
 
     def now(self) -> float:
-        return time.monotonic()
+        return runtime.monotonic()
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

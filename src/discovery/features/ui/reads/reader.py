@@ -1,7 +1,6 @@
 """Execution of the reads: blocking, permissions and pauses."""
 
 import asyncio
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
@@ -20,7 +19,7 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
+from discovery.tasks import MAX_WORK_SECONDS, get_scheduler, runtime
 
 from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
@@ -162,13 +161,13 @@ class UiReader:
         key = (authorizer and authorizer.key, request.fold_below, request.is_part, *filters)
         read = list_changes if request.fold_below is None else fold_changes
         if request.fold_below is not None and (shared := self._shared_changes.get(key)) and shared.reply.index < index:
-            await asyncio.sleep(shared.rests_until - time.monotonic())
+            await asyncio.sleep(shared.rests_until - runtime.monotonic())
         async with self._changes_lock:
             shared = self._shared_changes.pop(key)
             if shared is None or shared.reply.index < index:
-                start = time.monotonic()
+                start = runtime.monotonic()
                 reply = await self._run(request, lambda: read(self._store, request, may_read))
-                end = time.monotonic()
+                end = runtime.monotonic()
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
             self._shared_changes.put(key, shared)
         return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=list(shared.reply.changes))
@@ -206,9 +205,9 @@ class UiReader:
             await self._replica.finish_entry()
             if restored_at != feed.started_at:
                 steps, restored_at = start(), feed.started_at
-            deadline = time.monotonic() + MAX_WORK_SECONDS
+            deadline = runtime.monotonic() + MAX_WORK_SECONDS
             try:
-                while time.monotonic() < deadline:
+                while runtime.monotonic() < deadline:
                     next(steps)
             except StopIteration as end:
                 reply: ReplyT = end.value

@@ -1,12 +1,12 @@
 """Record of a server's metrics. It is in memory only, so a restart leaves a gap."""
 
-import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
 from discovery.features.ui.schema import MetricsSample, Timing
 from discovery.server.context import ServerContext
+from discovery.tasks import runtime
 from discovery.telemetry.instruments import MILLISECONDS, WINDOW, Counter
 from discovery.telemetry.process_memory import read_resident_bytes
 
@@ -25,7 +25,7 @@ class Recorder:
         self._server.log.debug("recording metrics for the web interface")
         while True:
             await self._server.metrics.wait_for_window()
-            self.record(time.time())
+            self.record(runtime.time())
 
     def record(self, now: float) -> None:
         """Add the window that has just ended. `now` is a Unix time."""

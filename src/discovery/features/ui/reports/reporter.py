@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
@@ -16,6 +15,7 @@ from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import Empty
 from discovery.server.context import ServerContext
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 from .recorder import Recorder
@@ -44,8 +44,8 @@ class Reporter:
     async def start_recording(self, request: schema.StartRecordingRequest) -> Empty:
         """Pass the request on to the other servers. Its arrival installs this feature, which starts the recorder."""
         # Thousands of client agents may serve the interface.
-        if not request.forwarded and time.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
-            self._forwarded_at = time.monotonic()
+        if not request.forwarded and runtime.monotonic() - self._forwarded_at >= _FORWARD_PAUSE_SECONDS:
+            self._forwarded_at = runtime.monotonic()
             await asyncio.gather(*(self._forward_start(other.id) for other in self._server.find_other_servers()))
         return Empty()
 

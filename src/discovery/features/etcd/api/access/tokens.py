@@ -6,7 +6,6 @@ of the login, and an HMAC-SHA256 of these.
 
 import hmac
 import re
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -15,6 +14,7 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.auth import AuthState, User
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import Caller
+from discovery.tasks import runtime
 from discovery.transport.grpc.calls import Metadata
 
 _FORMAT: Final = re.compile(r"((?:[0-9a-f]{2})+)\.([0-9]{1,18})\.([0-9]{1,18})\.[0-9a-f]{32}")
@@ -31,7 +31,7 @@ class _VerifiedToken:
 class Tokens:
     """Tokens at one server. As in etcd, each expires `ttl_seconds` after the login or its last use at this server."""
 
-    def __init__(self, ttl_seconds: float, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, ttl_seconds: float, clock: Callable[[], float] = runtime.time) -> None:
         self._ttl_seconds = ttl_seconds
         self._clock = clock
         self._recent: dict[str, _VerifiedToken] = {}

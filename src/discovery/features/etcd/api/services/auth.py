@@ -1,7 +1,6 @@
 """The Auth service. The log gets only hashes of passwords, and a login writes nothing."""
 
 import logging
-import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -13,6 +12,7 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.auth import AuthState, User
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call, Router
@@ -34,7 +34,7 @@ def _to_grant(request: m.AuthRoleGrantPermissionRequest) -> o.RoleGrantPermissio
 
 
 _CHANGES: Final[dict[str, Callable[[Any], o.AuthChange]]] = {
-    "AuthEnable": lambda _: o.AuthEnable(secrets.token_bytes(32)),
+    "AuthEnable": lambda _: o.AuthEnable(runtime.create_secret(32)),
     "AuthDisable": lambda _: o.AuthDisable(),
     "UserDelete": lambda request: o.UserDelete(request.name),
     "UserGrantRole": lambda request: o.UserGrantRole(request.user, request.role),

@@ -1,13 +1,12 @@
 """The Cluster service. `state/roster.py` says who the members are."""
 
-import secrets
-
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.peer_urls import resolve
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, derive_id
+from discovery.tasks import runtime
 from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
@@ -43,7 +42,9 @@ class ClusterService:
             await self._require_all_voters(adds_voter=not request.isLearner)
         if self._backend.roster.find_at(addresses):
             raise EtcdError(errors.PEER_URLS_EXIST)
-        added = o.Announcement(secrets.randbits(64) or 1, tuple(request.peerURLs), addresses, request.isLearner)
+        added = o.Announcement(
+            runtime.current().secret_rng.getrandbits(64) or 1, tuple(request.peerURLs), addresses, request.isLearner
+        )
         await self._context.write(o.AddMember(added, options.max_learners), call.caller, o.Done)
         member = self._describe(Member(added.member_id, None, added))
         return self._context.encode(m.MemberAddResponse(member=member, members=self._describe_all()), 0)

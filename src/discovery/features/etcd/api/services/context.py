@@ -13,7 +13,7 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend, Tracker
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.tasks import BackgroundTasks, GroupCommit, keep_running
+from discovery.tasks import BackgroundTasks, GroupCommit, OrderedSet, keep_running
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
@@ -103,7 +103,7 @@ class Context:
         self._header = self._encoded_ids = self._encoded_term = b""
         self._is_starting = True
         """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
-        self._leader_streams: set[Call] = set()
+        self._leader_streams: OrderedSet[Call] = OrderedSet()
         self.tasks.spawn(keep_running(self._monitor_leader))
 
     async def close(self) -> None:

@@ -2,13 +2,12 @@
 
 import asyncio
 import math
-import secrets
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.state import operations as o
 from discovery.state.tables import Steps
-from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps
+from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps, runtime
 from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
@@ -24,7 +23,7 @@ _Renewal = tuple[int, asyncio.Future[int | Exception]]
 async def grant_lease(context: Context, caller: o.Caller | None, ttl: int, lease_id: int = 0) -> o.LeaseResult:
     """Create a lease of at least `ttl` seconds, by default with a random id. Raises `EtcdError`."""
     minimum = math.ceil(_MIN_TTL_IN_ELECTION_TIMEOUTS * context.options.election_timeout)
-    grant = o.LeaseGrant(lease_id or secrets.randbits(62) | 1 << 62, max(ttl, minimum))
+    grant = o.LeaseGrant(lease_id or runtime.current().secret_rng.getrandbits(62) | 1 << 62, max(ttl, minimum))
     return await context.write(grant, caller, o.LeaseResult)
 
 

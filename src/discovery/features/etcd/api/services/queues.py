@@ -5,7 +5,6 @@ Each participant has the key `name/<lease in hex>`. The key with the lowest `cre
 
 import asyncio
 import logging
-import time
 from contextlib import ExitStack
 from typing import Final
 
@@ -16,7 +15,7 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Tracker
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.tasks import run_in_steps
+from discovery.tasks import run_in_steps, runtime
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
@@ -141,10 +140,10 @@ class Queues:
 
     async def _leave_after_late_write(self, name: bytes, tracker: Tracker, tracking: ExitStack) -> None:
         """Undo a `_join` whose outcome was unknown. The key alone does not tell it: a repeated call writes the same one."""
-        deadline = time.monotonic() + _LATE_WRITE_SECONDS
+        deadline = runtime.monotonic() + _LATE_WRITE_SECONDS
         with tracking:
             while not tracker.results:
-                if time.monotonic() > deadline:
+                if runtime.monotonic() > deadline:
                     return
                 await asyncio.sleep(self._context.options.election_timeout)
             if isinstance(result := tracker.results[0], o.TxnResult):

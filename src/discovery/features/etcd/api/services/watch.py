@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Iterator
 from typing import Final
 
@@ -13,7 +12,7 @@ from discovery.features.etcd.api.watching.events import EventOptions, Selection
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import NO_END
-from discovery.tasks import BackgroundTasks, Pauses, in_batches, stop_agent_on_failure
+from discovery.tasks import BackgroundTasks, OrderedSet, Pauses, in_batches, runtime, stop_agent_on_failure
 from discovery.transport.grpc.calls import Call, Router
 from discovery.wire.grpc import GrpcError, Status
 
@@ -31,7 +30,7 @@ class WatchService:
     def __init__(self, context: Context) -> None:
         self.context = context
         self.watcher_bytes = 0
-        self.streams: set[WatchStream] = set()
+        self.streams: OrderedSet[WatchStream] = OrderedSet()
         self.dispatcher = Dispatcher(lambda: context.backend.store)
         context.backend.subscribe(self.dispatcher.notify)
         context.tasks.spawn(stop_agent_on_failure(self.dispatcher.run))
@@ -49,7 +48,7 @@ class WatchService:
             try:
                 await stream.run()
             finally:
-                self.streams.remove(stream)
+                self.streams.discard(stream)
                 self.context.tasks.spawn(stream.close())
 
 
@@ -220,7 +219,7 @@ class WatchStream(Subscriber):
             self._send(revision, m.WatchResponse(watch_id=_NO_WATCH_ID))
 
     async def _notify_periodically(self) -> None:
-        interval = self._context.options.watch_progress_notify_interval * random.uniform(1, 1.1)
+        interval = self._context.options.watch_progress_notify_interval * runtime.current().rng.uniform(1, 1.1)
         while True:
             await asyncio.sleep(interval)
             async for watchers in in_batches(list(self._had_events)):

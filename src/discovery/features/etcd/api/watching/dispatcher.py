@@ -12,7 +12,7 @@ from typing import Final
 from discovery.features.etcd.state.errors import STATE_REPLACED, EtcdError
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.tables import Steps
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import OrderedSet, Pauses, run_in_steps
 
 from .events import Batch, EventOptions, Selection, read_batch
 from .range_index import RangeIndex
@@ -39,8 +39,8 @@ class Dispatcher:
         self.get_store = get_store
         self.revision = get_store().revision
         """Revision up to which all live watchers have their events."""
-        self.live: set[Watcher] = set()
-        self.listeners: set[Callable[[], None]] = set()
+        self.live: OrderedSet[Watcher] = OrderedSet()
+        self.listeners: OrderedSet[Callable[[], None]] = OrderedSet()
         """Functions that are called when `revision` has grown."""
         self._index: RangeIndex[Watcher] = RangeIndex()
         self._started_revision = self.revision
@@ -80,7 +80,7 @@ class Dispatcher:
 
     def discard(self, watcher: Watcher) -> None:
         if watcher in self.live:
-            self.live.remove(watcher)
+            self.live.discard(watcher)
             self._index.remove(watcher.key, watcher.range_end, watcher)
 
     async def run(self) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import random
 from typing import Final, Generic, TypeVar
 
 from discovery.features.etcd.state.operations import NO_END
+from discovery.tasks import runtime
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ class Group(Generic[T]):
         self.items: dict[T, None] = {}
         self.start = key.decode("latin-1")
         self.end = self.max_end = _AFTER_ALL_KEYS if range_end == NO_END else range_end.decode("latin-1")
-        self.priority = random.random()
+        self.priority = runtime.current().rng.random()
         self.left: Group[T] | None = None
         self.right: Group[T] | None = None
 

@@ -14,7 +14,6 @@ import logging
 import random
 import re
 import threading
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence, Sized
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -27,6 +26,8 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
 
 from discovery.model.errors import DiscoveryError
+
+from . import runtime
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ client_address: Final[ContextVar[str]] = ContextVar("client_address", default=""
 
 
 class _Supervisor:
-    """What the process does with failures. Without an agent, they are only logged."""
+    """What the agent does with failures. Without an agent, they are only logged."""
 
     def __init__(self) -> None:
         self.count: Callable[[], object] = lambda: None
@@ -68,13 +69,13 @@ class _Supervisor:
         self.logged_at: dict[tuple[str, type], float] = {}
 
 
-_supervisor: Final = _Supervisor()
+_supervisor: Final = runtime.PerRuntime(_Supervisor)
 
 
 def supervise(count: Callable[[], object], stop_agent: Callable[[], object]) -> None:
     """Call `count` for each failure, also of a thread or a callback of the running loop. Call `stop_agent` for a fatal one."""
-    loop = asyncio.get_running_loop()
-    _supervisor.count, _supervisor.stop_agent = count, stop_agent
+    loop, supervisor = asyncio.get_running_loop(), _supervisor.get()
+    supervisor.count, supervisor.stop_agent = count, stop_agent
     loop.set_exception_handler(_on_loop_error)
 
     def on_thread_error(failure: threading.ExceptHookArgs) -> None:
@@ -95,10 +96,11 @@ def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> 
 
 def report_failure(event: str, error: BaseException) -> None:
     """Count an unexpected exception, and log it with its traceback. `event` is one of a limited number of texts."""
-    _supervisor.count()
-    key, now = (event, type(error)), time.monotonic()
-    if key not in _supervisor.logged_at or now - _supervisor.logged_at[key] >= _REPEATED_FAILURE_SECONDS:
-        _supervisor.logged_at[key] = now
+    supervisor = _supervisor.get()
+    supervisor.count()
+    key, now = (event, type(error)), runtime.monotonic()
+    if key not in supervisor.logged_at or now - supervisor.logged_at[key] >= _REPEATED_FAILURE_SECONDS:
+        supervisor.logged_at[key] = now
         _log.error("internal error, please report it: %s", event, exc_info=error)
 
 
@@ -142,7 +144,7 @@ async def stop_agent_on_failure(work: Callable[P, Awaitable[object]], *args: P.a
     with Guard(f"task {_get_name(work)} failed, the agent stops"):
         await work(*args, **kwargs)
         return
-    _supervisor.stop_agent()
+    _supervisor.get().stop_agent()
 
 
 def _get_name(work: object) -> str:
@@ -226,7 +228,7 @@ async def follow(
             retry_seconds = min(retry_seconds, pacing.max_retry_seconds)
             longest = pacing.refusal_seconds if is_refusal(error) else retry_seconds
             # All agents lose a server at the same moment, and must not return together.
-            pause = random.uniform(longest / 2, longest)
+            pause = runtime.current().rng.uniform(longest / 2, longest)
             on_error(error, round(pause, 2))
             index, retry_seconds, was_early = index if pacing.keeps_index else 0, 2 * retry_seconds, False
         else:
@@ -244,11 +246,23 @@ async def follow(
         await asyncio.sleep(pause)
 
 
+class OrderedSet(dict[T, None]):
+    """Set that iterates in the order of insertion. A `set` orders most objects by their addresses, which no seed repeats."""
+
+    __slots__ = ()
+
+    def add(self, item: T) -> None:
+        self[item] = None
+
+    def discard(self, item: T) -> None:
+        self.pop(item, None)
+
+
 class BackgroundTasks:
     """Set of running tasks. It holds a reference to each, because the event loop alone would let them be collected."""
 
     def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -256,17 +270,17 @@ class BackgroundTasks:
     def spawn(self, work: Coroutine[Any, Any, Any], *, expected: Errors = ()) -> asyncio.Task[Any]:
         """Run `work` until it ends or `cancel_all` cancels it. Report its exception, unless that is `expected`."""
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(partial(self._on_done, expected=expected) if expected else self._on_done)
         return task
 
     def _on_done(self, task: asyncio.Task[Any], expected: Errors = ()) -> None:
-        self._tasks.discard(task)
+        self._tasks.pop(task, None)
         _check_outcome(task, expected)
 
     def add(self, task: asyncio.Task[Any]) -> None:
         """Adopt a task that `start_task` has started."""
-        self._tasks.add(task)
+        self._tasks[task] = None
         task.add_done_callback(self._tasks.discard)
 
     async def wait(self, timeout: float) -> None:
@@ -276,7 +290,7 @@ class BackgroundTasks:
 
     async def cancel_all(self) -> None:
         """Cancel all tasks except the calling one, and wait until they have ended."""
-        tasks = self._tasks - {asyncio.current_task()}
+        tasks = [task for task in self._tasks if task is not asyncio.current_task()]
         for task in tasks:
             cancel_task(task)
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -302,7 +316,7 @@ class WorkScheduler:
         """Return whether a request may run now. Otherwise call `wait` first."""
         if self._waiting:
             return False
-        now = time.monotonic()
+        now = runtime.monotonic()
         if self._is_active:
             return now - self._iteration_start < MAX_WORK_SECONDS
         self._activate(now)
@@ -314,7 +328,7 @@ class WorkScheduler:
         resumed: asyncio.Future[None] = loop.create_future()
         self._waiting.setdefault(client_address.get(), deque()).append(resumed)
         if not self._is_active:
-            self._activate(time.monotonic())
+            self._activate(runtime.monotonic())
         await resumed
 
     def _activate(self, now: float) -> None:
@@ -327,7 +341,7 @@ class WorkScheduler:
         if not self._waiting:
             self._is_active = False
             return
-        now = time.monotonic()
+        now = runtime.monotonic()
         seconds = now - self._iteration_start
         if seconds > MAX_WORK_SECONDS:
             self._resumed_count = max(1, self._resumed_count // 2)
@@ -367,13 +381,13 @@ class Pauses:
     """Pauses in long work on the event loop, so that other callbacks can run."""
 
     def __init__(self) -> None:
-        self._resumed_at = time.monotonic()
+        self._resumed_at = runtime.monotonic()
 
     async def pause_if_due(self) -> None:
         """Pause if the work has run for `MAX_WORK_SECONDS` since the last pause. Call this at least every millisecond."""
-        if time.monotonic() - self._resumed_at >= MAX_WORK_SECONDS:
+        if runtime.monotonic() - self._resumed_at >= MAX_WORK_SECONDS:
             await get_scheduler().wait()
-            self._resumed_at = time.monotonic()
+            self._resumed_at = runtime.monotonic()
 
 
 class MinimumRate:
@@ -389,7 +403,7 @@ class MinimumRate:
     async def wait(self, sending: Awaitable[None], size: int) -> bool:
         """Wait until `size` bytes are sent. Cancel that and return False if the client is too slow."""
         seconds = self._allowed_seconds + size / self.BYTES_PER_SECOND
-        deadline, timeout = time.monotonic() + seconds, asyncio.timeout(seconds)
+        deadline, timeout = runtime.monotonic() + seconds, asyncio.timeout(seconds)
         try:
             async with timeout:
                 await sending
@@ -397,15 +411,15 @@ class MinimumRate:
             if not timeout.expired():
                 raise
             return False
-        self._allowed_seconds = deadline - time.monotonic()
+        self._allowed_seconds = deadline - runtime.monotonic()
         return True
 
 
 async def wait_while_growing(items: Sized, limit: int) -> None:
     """Let the event loop read the requests that have arrived, until an iteration adds none to `items`, or up to `limit`."""
     # On a busy loop, every iteration may add one.
-    count, end = 0, time.monotonic() + MAX_WORK_SECONDS
-    while count < len(items) < limit and time.monotonic() < end:
+    count, end = 0, runtime.monotonic() + MAX_WORK_SECONDS
+    while count < len(items) < limit and runtime.monotonic() < end:
         count = len(items)
         await asyncio.sleep(0)
 
@@ -556,18 +570,18 @@ async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], 
 
 _IMPORT_THREAD: Final = ThreadPoolExecutor(1, "import")
 """Separate from the default threads, which many callers that wait for one library would all occupy."""
-_loaded: Final[set[str]] = set()
+_loaded: Final = runtime.PerRuntime[set[str]](set)
 """Completely imported modules. `sys.modules` also contains those that a thread is still importing."""
 
 
 def is_loaded(name: str) -> bool:
     """Return whether `load_module` has finished for this module."""
-    return name in _loaded
+    return name in _loaded.get()
 
 
 async def load_module(name: str) -> ModuleType:
     """Import a module in a thread, because Raft shares the event loop. Raises `ImportError` and `OSError`."""
-    if name not in _loaded:
+    if name not in _loaded.get():
         await asyncio.get_running_loop().run_in_executor(_IMPORT_THREAD, import_module, name)
-        _loaded.add(name)
+        _loaded.get().add(name)
     return import_module(name)

@@ -1,0 +1,154 @@
+"""The clocks, random numbers and threads that an agent gets from outside.
+
+Code of the agent calls the functions of this module instead of `time`, `random`, `secrets`, `uuid` and `threading`
+(`tests/test_architecture.py`). They use the `Runtime` of the calling thread, which is that of the operating system. Only a
+program that embeds agents, such as a simulation, passes another one to `use_runtime`; no setting does. Timers and other blocking
+work belong to the event loop, which that program chooses too.
+"""
+
+import contextlib
+import queue
+import random
+import threading
+import time as system_time
+import uuid
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Any, Final, Generic, Protocol, TypeVar
+from weakref import WeakKeyDictionary
+
+T = TypeVar("T")
+
+
+class Clock(Protocol):
+    """The functions of the module `time` that depend on the present moment."""
+
+    def monotonic(self) -> float: ...
+    def perf_counter(self) -> float: ...
+    def thread_time(self) -> float: ...
+    def time(self) -> float: ...
+    def time_ns(self) -> int: ...
+    def sleep(self, seconds: float, /) -> None: ...
+
+
+class Worker(Protocol):
+    """Executor that runs blocking jobs in their order. It is cheaper than one with futures, and a job must raise nothing."""
+
+    def submit(self, job: Callable[[], None], /) -> None: ...
+
+    def stop(self) -> None:
+        """Wait for the running job. Blocks the calling thread."""
+
+
+class _ThreadWorker:
+    def __init__(self, name: str) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def submit(self, job: Callable[[], None], /) -> None:
+        self._jobs.put(job)
+
+    def stop(self) -> None:
+        self._jobs.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job()
+
+
+class Runtime:
+    """Sources of everything that differs between two runs. Each defaults to that of the operating system.
+
+    `rng` varies timers and choices. `secret_rng` creates what others must not guess: tokens, keys, IDs and nonces.
+    `start_worker` gets the name of the thread.
+    """
+
+    def __init__(
+        self,
+        *,
+        clock: Clock = system_time,
+        rng: random.Random | None = None,
+        secret_rng: random.Random | None = None,
+        start_worker: Callable[[str], Worker] = _ThreadWorker,
+    ) -> None:
+        self.clock: Final = clock
+        self.rng: Final = rng or random.Random()
+        self.secret_rng: Final = secret_rng or random.SystemRandom()
+        self.start_worker: Final = start_worker
+        self.values: Final[WeakKeyDictionary[PerRuntime[Any], Any]] = WeakKeyDictionary()
+
+
+class _ThreadState(threading.local):
+    runtime = Runtime()
+
+
+_thread: Final = _ThreadState()
+
+
+@contextlib.contextmanager
+def use_runtime(runtime: Runtime) -> Iterator[None]:
+    """Give `runtime` to all code that runs in this thread within the context, such as the tasks of an event loop."""
+    previous, _thread.runtime = _thread.runtime, runtime
+    try:
+        yield
+    finally:
+        _thread.runtime = previous
+
+
+def current() -> Runtime:
+    """Return the runtime of this thread. On a hot path, store a function of its clock: that saves a call for each reading."""
+    return _thread.runtime
+
+
+class PerRuntime(Generic[T]):
+    """Variable of a module that agents in one process must not share. Each runtime has its own value."""
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+
+    def get(self) -> T:
+        values = _thread.runtime.values
+        value: T = values[self] if self in values else values.setdefault(self, self._create())
+        return value
+
+
+def monotonic() -> float:
+    return _thread.runtime.clock.monotonic()
+
+
+def perf_counter() -> float:
+    return _thread.runtime.clock.perf_counter()
+
+
+def thread_time() -> float:
+    return _thread.runtime.clock.thread_time()
+
+
+def time() -> float:
+    return _thread.runtime.clock.time()
+
+
+def time_ns() -> int:
+    return _thread.runtime.clock.time_ns()
+
+
+def now() -> datetime:
+    """Return the time of day in UTC."""
+    return datetime.fromtimestamp(time(), UTC)
+
+
+def sleep(seconds: float) -> None:
+    """Block the calling thread, which must not be that of the event loop."""
+    _thread.runtime.clock.sleep(seconds)
+
+
+def create_secret(size: int) -> bytes:
+    """Return `size` bytes that cannot be guessed."""
+    return _thread.runtime.secret_rng.randbytes(size)
+
+
+def create_uuid() -> str:
+    """Return a UUID of version 4 that cannot be guessed."""
+    return str(uuid.UUID(bytes=create_secret(16), version=4))
