@@ -1,4 +1,4 @@
-"""History with elections, failures, tokens and TLS. `test_virtual_agents.py` runs it in other processes, and compares the logs."""
+"""History with elections, failures, tokens and TLS. `test_virtual_agents.py` compares its logs in two processes."""
 
 import json
 import signal

@@ -6,7 +6,6 @@ import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -21,10 +20,12 @@ from discovery.http.server import HttpServer
 from discovery.model import sections
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.request_limits import LimitedDelegate, RequestLimits
+from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.options import Listener
 from tests.cluster.agents import HTTP_PORT, run_agent
+from tests.cluster.virtual_time import ManualClock
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.http.identities import FakeIdentities
@@ -52,7 +53,9 @@ class Side:
         self.exceeded = Counter()
         self.keys = mock.Mock(wraps=node.server.direct_keys, key_router=None)
         self.identities = FakeIdentities(one=WRITE, two=WRITE)
-        self.limits = RequestLimits(options.limits.request_limits, self.exceeded, logging.getLogger("test"))
+        # The limits get no new tokens.
+        with use_runtime(Runtime(clock=ManualClock())):
+            self.limits = RequestLimits(options.limits.request_limits, self.exceeded, logging.getLogger("test"))
         self.clients: list[Client] = []
         self.http = HttpServer(
             load_schema(),
@@ -110,9 +113,7 @@ Start = Callable[..., Awaitable[Paths]]
 
 
 @pytest.fixture
-async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
-    # The limits get no new tokens.
-    monkeypatch.setattr("discovery.server.request_limits.runtime", SimpleNamespace(monotonic=lambda: 100.0))
+async def start(tmp_path: Path) -> AsyncIterator[Start]:
     sides: list[Side] = []
     async with start_cluster(tmp_path, 1) as cluster:
         node = await cluster.leader()

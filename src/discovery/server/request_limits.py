@@ -49,6 +49,7 @@ class RequestLimits:
     """Limits for all clients together. `exceeded` counts the requests above them."""
 
     def __init__(self, options: sections.RequestLimits, exceeded: Counter, log: logging.Logger) -> None:
+        self._clock = runtime.current().clock
         self._exceeded = exceeded
         self._log = RateLimitedLog(log)
         self._reset(options)
@@ -59,7 +60,7 @@ class RequestLimits:
             self._reset(options)
 
     def _reset(self, options: sections.RequestLimits) -> None:
-        now = runtime.monotonic()
+        now = self._clock.monotonic()
         self._options = options
         self.is_enabled = options.mode != "disabled"
         self._reads = _SharedRate(options.read_rate, now)
@@ -73,13 +74,13 @@ class RequestLimits:
     def try_acquire(self, address: str, *, write: bool) -> bool:
         """Count a request of the fast path (`model.delegate.RequestLimit`)."""
         if self._options.mode == "enforcing":
-            return (self._writes if write else self._reads).try_acquire_unreserved(address, runtime.monotonic())
+            return (self._writes if write else self._reads).try_acquire_unreserved(address, self._clock.monotonic())
         if self.is_enabled:
             self._count("HTTP", address, write=write, is_leader=False)
         return True
 
     def _count(self, method: str, address: str | None, *, write: bool, is_leader: bool) -> None:
-        if (self._writes if write else self._reads).try_acquire(address, runtime.monotonic()):
+        if (self._writes if write else self._reads).try_acquire(address, self._clock.monotonic()):
             return
         self._exceeded.inc()
         setting = f"limits.request_limits.{'write' if write else 'read'}_rate"

@@ -11,7 +11,6 @@ are imported in a thread (`load_module`), so restart an agent after upgrading it
 
 import asyncio
 import logging
-import random
 import re
 import threading
 from collections import deque

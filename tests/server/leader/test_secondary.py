@@ -3,6 +3,7 @@
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALI
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
+from discovery.tasks.runtime import Runtime, use_runtime
 from tests.archives import MemorySink
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.rig import Node, start_cluster, wait_until
@@ -60,24 +62,24 @@ def read(node: Node, kind: str) -> dict[str, Any]:
     return dict(node.server.store.config_entries.get(kind, "db").value or {})
 
 
-async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: Path) -> None:
     link.error, metrics = None, link.secondary.metrics
     before = active(await read_roots(link.secondary))
     assert metrics.gauge(ROOT_EXPIRY).value > metrics.gauge(SIGNER_EXPIRY).value > metrics.gauge(INTERMEDIATE_OVERDUE).value == 0
-    link.error, days, clock = NoPathToDatacenter(), 183, time.time_ns
-    monkeypatch.setattr(time, "time_ns", lambda: clock() + days * DAY * 10**9)
-    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
-    assert metrics.gauge(INTERMEDIATE_OVERDUE).value > 0
-    link.error = None
-    await wait_until(lambda: metrics.gauge(INTERMEDIATE_OVERDUE).value == 0, "the renewal after half of the lifetime")
-    assert active(await read_roots(link.secondary)).signing_key_id != before.signing_key_id
+    link.error, days = NoPathToDatacenter(), 183
+    later = {"time": lambda: time.time() + days * DAY, "time_ns": lambda: time.time_ns() + days * DAY * 10**9}
+    with use_runtime(Runtime(clock=(clock := SimpleNamespace(**vars(time) | later)))):
+        assert metrics.gauge(INTERMEDIATE_OVERDUE).value > 0
+        link.error = None
+        await wait_until(lambda: metrics.gauge(INTERMEDIATE_OVERDUE).value == 0, "the renewal after half of the lifetime")
+        assert active(await read_roots(link.secondary)).signing_key_id != before.signing_key_id
 
-    link.error, days = NoPathToDatacenter(), 600
-    with pytest.raises(RequestFailed, match="the certificate of the authority expired"):
-        await sign(link.secondary)
-    link.error = None
-    await wait_until(lambda: metrics.gauge(SIGNER_EXPIRY).value > 0, "the renewal after the expiry")
-    assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, time.time_ns())
+        link.error, days = NoPathToDatacenter(), 600
+        with pytest.raises(RequestFailed, match="the certificate of the authority expired"):
+            await sign(link.secondary)
+        link.error = None
+        await wait_until(lambda: metrics.gauge(SIGNER_EXPIRY).value > 0, "the renewal after the expiry")
+        assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, clock.time_ns())
 
 
 async def test_secondary_that_becomes_primary_can_create_a_root(link: Link, tmp_path: Path) -> None:

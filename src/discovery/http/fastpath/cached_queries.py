@@ -123,9 +123,8 @@ class FastPath(msgspec.Struct):
         contact = self.leader_contact()
         if contact is None or 0 < policy.max_stale < contact.age:
             return None
-        return (
-            cached.start + encode_date_header(int(self.clock.time())) + leader_headers(contact.known, contact.age) + cached.rest
-        )
+        date = encode_date_header(int(self.clock.time()))
+        return cached.start + date + leader_headers(contact.known, contact.age) + cached.rest
 
     def count_hit(self, cached: CachedResponse) -> None:
         self.hits += 1
