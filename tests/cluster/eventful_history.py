@@ -8,7 +8,7 @@ import pytest
 
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, running, time_of_day, until
+from .agents import Agent, BackEnd, Cluster, running, time_of_day, until
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
@@ -31,7 +31,7 @@ def count_instances(agent: Agent, service: str) -> int:
     return len(agent.http("GET", f"/v1/health/service/{service}?passing&stale&cached"))
 
 
-def test_history(tmp_path: Path) -> None:
+def test_history(tmp_path: Path, back_end: BackEnd) -> None:
     with running(Cluster(tmp_path, 3, clients=2, flags=list_flags(tmp_path))) as cluster:
         client, services = cluster.clients[0], ("web", "db", "cache", "queue")
         until(lambda: client.put("first", b"1"), "tokens to work")
@@ -52,8 +52,8 @@ def test_history(tmp_path: Path) -> None:
         leader.start().ready()
         cluster.clients[1].kill()
 
-        path = f"/v1/acl/token/{token['AccessorID']}"
-        until(lambda: client.status_of("GET", path)[0] == 403, "the token to expire", timeout=90)
+        back_end.sleep(60)
+        assert client.status_of("GET", f"/v1/acl/token/{token['AccessorID']}")[0] == 403
         assert not any(count_instances(client, name) for name in services)
         state = [client.http("GET", path) for path in ("/v1/health/state/any", "/v1/kv/?recurse", "/v1/coordinate/nodes")]
         (tmp_path / "state.log").write_text(json.dumps([token, session, state, time_of_day()], indent=1))

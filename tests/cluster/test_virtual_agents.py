@@ -17,14 +17,14 @@ from tests.transport.certificates import Authority
 
 from .agents import Agent, Cluster, run_agent, running, time_of_day, until
 from .virtual_agents import run_virtual_agents
-from .virtual_time import START_DAY
+from .virtual_time import START_TIME
 
 
 def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
     """Run `eventful_history.py` in one new process. Return the lines of each log for each seed."""
     history = Path(__file__).with_name("eventful_history.py")
     command = [sys.executable, "-m", "pytest", str(history), "-m", "not long", "-p", "no:cacheprovider", f"--basetemp={folder}"]
-    environment = os.environ | {"CLUSTER_SEEDS": ",".join(map(str, seeds)), "CLUSTER_START_DAY": str(START_DAY)}
+    environment = os.environ | {"CLUSTER_SEEDS": ",".join(map(str, seeds)), "CLUSTER_START_TIME": str(START_TIME)}
     run = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     # The kernel chooses the ports of outgoing connections, and OpenSSL the key of the certificate authority.

@@ -16,7 +16,9 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
 from unittest import mock
 
@@ -182,9 +184,10 @@ class VirtualBackEnd(BackEnd):
         self.processes: list[_VirtualProcess] = []
         self._is_in_test = False
         self._shared_addresses = self._list_addresses(128)
-        rng = random.Random()
-        self.runtime = Runtime(clock=VirtualClock(self.now), rng=rng, secret_rng=rng)
-        """Runtime of the test itself, and of the commands that it runs in this process."""
+        rng, virtual = random.Random(), VirtualClock(self.now)
+        clock = SimpleNamespace(**vars(time) | {"time": virtual.time, "time_ns": virtual.time_ns})
+        self.runtime = Runtime(clock=clock, rng=rng, secret_rng=rng)
+        """Runtime of the test and its commands. Of its clocks, only the time of day is virtual."""
         self._reset()
 
     def _reset(self) -> None:

@@ -22,11 +22,11 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 START_SECONDS: Final = 1000.0
-START_DAY: Final = int(os.environ.get("CLUSTER_START_DAY") or (time.time() - 12 * 3600) // 86400 * 86400)
-"""Unix time at `START_SECONDS`: a midnight 12 to 36 hours ago, so that periods such as seconds and hours begin alike in each run.
+START_TIME: Final = int(os.environ.get("CLUSTER_START_TIME") or (time.time() // 3600 - 12) * 3600)
+"""Unix time at `START_SECONDS`. It is a full hour, so that periods such as seconds and minutes begin alike in each run.
 
-OpenSSL verifies certificates against the real time. It accepts those that agents issue in their first 12 hours, if they
-are valid for two days.
+OpenSSL verifies certificates against the real time. It accepts those that agents issue in their first 12 hours, if they are valid
+for a day.
 """
 _MIN_STEP_SECONDS: Final = 1e-6
 _DISK_SECONDS: Final = 0.001
@@ -80,10 +80,10 @@ class VirtualClock:
         self.monotonic = self.perf_counter = self.thread_time = read
 
     def time(self) -> float:
-        return START_DAY + (self.monotonic() - START_SECONDS)
+        return START_TIME + (self.monotonic() - START_SECONDS)
 
     def time_ns(self) -> int:
-        return START_DAY * 10**9 + round((self.monotonic() - START_SECONDS) * 1e9)
+        return START_TIME * 10**9 + round((self.monotonic() - START_SECONDS) * 1e9)
 
     def sleep(self, seconds: float) -> None:
         pass

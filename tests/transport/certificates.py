@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-_NOW = datetime.datetime.now(datetime.UTC)
+from discovery.tasks import runtime
 
 
 def _to_pem(key: ec.EllipticCurvePrivateKey) -> str:
@@ -59,8 +59,8 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(_NOW - datetime.timedelta(days=2))
-            .not_valid_after(_NOW + datetime.timedelta(days=days))
+            .not_valid_before(runtime.now() - datetime.timedelta(days=2))
+            .not_valid_after(runtime.now() + datetime.timedelta(days=days))
         )
 
     def _write(self, name: str, certificate: x509.Certificate) -> str:
