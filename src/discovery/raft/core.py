@@ -347,6 +347,11 @@ class Raft:
             rank = candidates.index(self.server_id) if self.server_id in candidates else len(candidates)
             self._timer.on_leader_dead(now, rank)
 
+    def report_new_cluster(self, now: float) -> None:
+        """Report that all founders have just agreed on `bootstrap`, so that the first election need not wait for a timeout."""
+        self._now = now
+        self._timer.on_new_cluster(now)
+
     def report_snapshot(self, peer: ServerId, ok: bool) -> None:
         """Report the end of a snapshot stream to `peer`. `ok` tells whether the snapshot was delivered."""
         if self._leader is not None:

@@ -13,6 +13,8 @@ _CAMPAIGN_SPACING: Final = 0.2
 
 A request for votes must reach the next server in this time, which is more than half of the longest supported round trip.
 """
+_FIRST_ELECTION_SECONDS: Final = 1.0
+"""Shortest wait before the first election, in which the other founders write the first configuration too."""
 
 
 class ElectionTimer:
@@ -63,6 +65,10 @@ class ElectionTimer:
         self._support_timeout = self._timings.dead_leader_grace
         first = max(now, self.last_contact + self._support_timeout)
         self.deadline = min(self.deadline, first + (rank + 0.25) * _CAMPAIGN_SPACING * self._timings.election_timeout)
+
+    def on_new_cluster(self, now: float) -> None:
+        """Shorten the wait for the first election: a new cluster has no leader whose silence must be tolerated."""
+        self.deadline = min(self.deadline, now + self._rng.uniform(1, 2) * _FIRST_ELECTION_SECONDS)
 
     def restart(self, now: float) -> None:
         """Restart the current timeout after contact with the leader or after granting a vote."""

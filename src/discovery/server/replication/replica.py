@@ -525,6 +525,7 @@ class Replica:
             self._raft.bootstrap(configuration)
         except RaftError as error:
             raise RequestFailed(str(error)) from None
+        self._raft.report_new_cluster(time.monotonic())
         self._schedule()
 
     async def change_members(self, change: ConfigurationChange) -> None:
