@@ -11,7 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 
 PAUSE = 5.0
 ATTEMPT = 1.0
@@ -63,7 +63,7 @@ def pause_causes_election(cluster: Cluster) -> bool:
 
 def run_trials(trials: int, program: str | None) -> float:
     with tempfile.TemporaryDirectory(prefix="discovery-failover-") as folder:
-        cluster = Cluster(Path(folder), 3)
+        cluster = Cluster(Path(folder), 3, flags=[SHORT_TIMEOUTS])
         if program is not None:
             for server in cluster.servers:
                 server.program = [program]

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.cluster.agents import HTTP_PORT, SERVER_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
 
 from .measuring import parse_report, read_cpu_seconds
 
@@ -107,7 +107,7 @@ def run_round(program: str, seconds: int) -> dict[str, Result]:
     with tempfile.TemporaryDirectory(prefix="discovery-forwarded-") as folder:
         script = Path(folder, "put.lua")
         script.write_text(SCRIPT)
-        cluster = Cluster(Path(folder), 3, clients=1, flags=FLAGS)
+        cluster = Cluster(Path(folder), 3, clients=1, flags=[SHORT_TIMEOUTS, *FLAGS])
         for agent in cluster.agents:
             agent.program = shlex.split(program)
         with running(cluster):

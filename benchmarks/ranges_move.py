@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.archives import pack
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
 from tests.cluster.bulk_writes import connect
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.schema import SCHEMA
@@ -114,7 +114,7 @@ def main() -> int:
     options = parser.parse_args()
     backup = create_backup(options.keys)
     with tempfile.TemporaryDirectory(prefix="discovery-move-") as folder:
-        cluster = RangeCluster(Path(folder), clients=1, flags=["-log-level=info", f"-hcl={SETTINGS}"])
+        cluster = RangeCluster(Path(folder), clients=1, flags=[SHORT_TIMEOUTS, "-log-level=info", f"-hcl={SETTINGS}"])
         traces = [trace(server, Path(folder), with_stacks=options.stacks) for server in cluster.servers]
         with run_ranges(cluster):
             cluster.leader().http("PUT", "/v1/snapshot", backup, timeout=TIMEOUT)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Coroutine
 from pathlib import Path
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
 from tests.cluster.bulk_writes import register_many, write_many
 
 PUT = """
@@ -80,7 +80,7 @@ def main() -> None:
             rates = [writes_per_second(leader, options.seconds, script) for _ in range(options.rounds)]
             return statistics.median(rates)
 
-        with running(Cluster(Path(folder), 3, flags=["-log-level=info"])) as cluster:
+        with running(Cluster(Path(folder), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
             leader, follower = cluster.leader(), cluster.followers()[0]
             empty = rate(leader)
             fill(leader, "keys", options.keys, write_many(leader.address, options.keys))

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 from tests.cluster.bulk_writes import connect, write_many
 
 LARGE_KEYS, LARGE_VALUE = 40, 512 * 1024
@@ -100,7 +100,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0)
     options = parser.parse_args()
     folder = tempfile.TemporaryDirectory(prefix="discovery-starvation-")
-    with folder, running(Cluster(Path(folder.name), 3, flags=["-log-level=info"])) as cluster:
+    with folder, running(Cluster(Path(folder.name), 3, flags=[SHORT_TIMEOUTS, "-log-level=info"])) as cluster:
         stable = run_load(cluster, options.keys, options.seconds)
         for server in cluster.servers:
             for line in server.log().splitlines():

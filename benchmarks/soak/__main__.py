@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.cluster.activity import FAILURES, Activity, ProtectedCluster
-from tests.cluster.agents import Agent, running
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, running
 from tests.cluster.garbage_agent import HeapReport
 
 from benchmarks.loop_callbacks import registration
@@ -164,6 +164,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="discovery-soak-") as folder:
         cluster = ProtectedCluster(Path(folder), 3, clients=2, settings=SETTINGS)
+        for server in cluster.servers:
+            server.flags += (SHORT_TIMEOUTS,)
         for agent in cluster.agents:
             agent.log_file = options.output / agent.log_file.name
             agent.log_file.write_text("")

@@ -13,10 +13,12 @@ import subprocess
 import sys
 import time
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from dnslib import DNSRecord
 
@@ -24,6 +26,10 @@ from discovery.tasks import runtime
 
 HTTP_PORT, DNS_PORT, SERVER_PORT, SERF_PORT = 8500, 8600, 8300, 8301
 TIMEOUT_SECONDS = 30.0
+START_SECONDS = 90.0
+"""Time limit for a start. If a gossip message is lost, agents learn of each other only at their next full exchange."""
+SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 1 }"
+"""Flag for a test whose subject is an election. With it, a busy machine can cause further elections."""
 
 T = TypeVar("T")
 _numbers = itertools.count(1)
@@ -98,7 +104,22 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
         except (OSError, ValueError) as error:
             last = error
         _back_end.sleep(0.05)
-    raise AssertionError(f"waited {timeout:.0f} s for {what}; last result: {last!r}")
+    body = f" {last.read(2000)!r}" if isinstance(last, urllib.error.HTTPError) else ""
+    raise AssertionError(f"waited {timeout:.0f} s for {what}; last result: {last!r}{body}")
+
+
+def _search(pattern: str, text: str) -> str:
+    """Return the group of the last match, or an empty string."""
+    return str(["", *re.findall(pattern, text)][-1])
+
+
+def _has_synced(log: str) -> bool:
+    """Return whether an agent has put into the catalog what the servers accept from it, or does not log that."""
+    if "started state syncer: services=" not in log or "first sync with the catalog finished" in log:
+        return True
+    # One refusal may precede the creation of the agent's token. After two, the test does not want the agent to sync.
+    failures = re.findall(r"failed to sync changes.*", log)
+    return sum("No cluster leader" not in line and "No known Consul servers" not in line for line in failures) >= 2
 
 
 class Agent:
@@ -116,6 +137,7 @@ class Agent:
         self.prefix: list[str] = []
         """First words of the command, for example to run it in another network namespace."""
         self.process: subprocess.Popen[bytes] | None = None
+        self._log_bytes_at_start = 0
 
     def command(self) -> list[str]:
         return [
@@ -124,6 +146,7 @@ class Agent:
         ]
 
     def start(self) -> "Agent":
+        self._log_bytes_at_start = self.log_file.stat().st_size if self.log_file.exists() else 0
         self.process = _back_end.start(self)
         return self
 
@@ -195,23 +218,73 @@ class Agent:
         return str(self.http("GET", "/v1/status/leader")).rsplit(":", 1)[0]
 
     def ready(self) -> "Agent":
-        """Wait until the agent knows a leader."""
+        """Wait until a test can use the agent. This is the only definition of that, for all programs and back ends.
+
+        1. All listeners are open. Connections to a child process wait until it has its settings.
+        2. The agent knows a leader.
+        3. The management token among its flags works, and the leader has registered the node.
+        4. The agent has synced its node and its configured services, as far as the servers accept them.
+
+        Steps 2 and 3 need plain HTTP, and with access control lists step 3 needs that token. Step 4 needs the level `info` and
+        the current release. The other steps still apply if one cannot be observed.
+        """
         try:
-            until(self.leader, f"{self.name} to know a leader")
+            until(lambda: "Consul agent running!" in self._read_new_log(), f"{self.name} to open its listeners", START_SECONDS)
+            if self._serves_http():
+                until(self.leader, f"{self.name} to know a leader", START_SECONDS)
+                until(self._is_registered, f"{self.name} to be in the catalog", START_SECONDS)
+            until(lambda: _has_synced(self._read_new_log()), f"{self.name} to sync", START_SECONDS)
         except AssertionError as error:
             raise AssertionError(f"{error}; log:\n{self.log()[-3000:]}") from None
         return self
 
+    def _read_new_log(self) -> str:
+        """Return the output since the last start."""
+        return self.log_file.read_bytes()[self._log_bytes_at_start :].decode(errors="replace")
+
+    def _serves_http(self) -> bool:
+        return f"(HTTP: {HTTP_PORT}," in self._read_new_log()
+
+    def _inspect(self, path: str) -> Any:
+        """Return the unfiltered reply to a GET request. None if the path is blocked, or needs a token that the flags lack."""
+        flags, datacenter = " ".join(self.command()), _search(r"Datacenter: '(.*?)'", self._read_new_log())
+        # Only the primary datacenter creates the token, and a test may not have started it.
+        is_primary = _search(r'(?:primary|acl)_datacenter = "(.*?)"', flags) in ("", datacenter)
+        token = _search(r'\b(?:initial_management|master) = "(.*?)"', flags) if is_primary else ""
+        headers = {"X-Consul-Token": token} if token else {}
+        request = urllib.request.Request(f"http://{self.address}:{HTTP_PORT}{path}", headers=headers)
+        # Consul 1.8 lacks the header with the default policy.
+        if not token and ("acl {" in flags or self._read_default_policy() == "deny"):
+            return None
+        try:
+            with urllib.request.urlopen(request, timeout=15) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            if error.code == 403 and not (token and b"ACL not found" in error.read()):
+                return None
+            raise
+
+    def _read_default_policy(self) -> str | None:
+        return self.exchange("GET", "/v1/status/leader")[1].get("X-Consul-Default-ACL-Policy")
+
+    def _is_registered(self) -> bool:
+        name = urllib.parse.quote(_search(r"Node name: '(.*)'", self._read_new_log()))
+        checks = self._inspect(f"/v1/health/node/{name}?stale")
+        return checks is None or any(check["CheckID"] == "serfHealth" for check in checks)
+
 
 class Cluster:
-    """Cluster of `size` servers and some clients. All agents join each other."""
+    """Cluster of `size` servers and some clients. All agents join each other.
+
+    Raft has its default timeouts, so that a busy machine causes no election, unless `flags` has `SHORT_TIMEOUTS`.
+    """
 
     def __init__(
         self, folder: Path, size: int, *, clients: int = 0, flags: Sequence[str] = (), addresses: Sequence[str] = ()
     ) -> None:
         addresses = addresses or [fresh_address() for _ in range(size)]
         common = [*(f"-retry-join={address}" for address in addresses), "-retry-interval=1s", "-log-level=debug"]
-        common += ["-hcl=performance { raft_multiplier = 1 }", *flags]
+        common += flags
         self.servers = [
             Agent(folder, f"s{number}", "-server", f"-bootstrap-expect={size}", *common, address=address)
             for number, address in enumerate(addresses, 1)
@@ -222,12 +295,24 @@ class Cluster:
     def agents(self) -> list[Agent]:
         return [*self.servers, *self.clients]
 
-    def start(self) -> "Cluster":
+    def start(self) -> Self:
+        """Start all agents, and wait until each is ready and knows all servers."""
         for agent in self.agents:
             agent.start()
         for agent in self.agents:
             agent.ready()
+        for agent in self.agents:
+            until(partial(self._knows_servers, agent), f"{agent.name} to know all servers", START_SECONDS)
         return self
+
+    def _knows_servers(self, agent: Agent) -> bool:
+        """Return whether all servers are in Raft, where founders vote, and in gossip, whose tags have their capabilities."""
+        if len(self.servers) == 1 or not agent._serves_http():
+            return True
+        members = agent._inspect("/v1/agent/members")
+        if members is not None and sum(member["Tags"].get("role") == "consul" for member in members) < len(self.servers):
+            return False
+        return len(agent.http("GET", "/v1/status/peers")) >= len(self.servers)
 
     def stop(self) -> None:
         for agent in self.agents:
@@ -260,7 +345,7 @@ def running(cluster: Cluster) -> Iterator[Cluster]:
 
 @contextlib.contextmanager
 def run_agent(folder: Path, name: str, *flags: str) -> Iterator[Agent]:
-    """Start an agent, wait until it knows a leader, and kill it afterwards."""
+    """Start an agent, wait until it is ready, and kill it afterwards."""
     agent = Agent(folder, name, *flags).start()
     try:
         yield agent.ready()

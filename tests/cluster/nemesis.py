@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, Cluster, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 from .load import Load
 from .network import Network, can_create_namespaces, network
 
@@ -24,7 +24,7 @@ class NetworkedCluster(Cluster):
     """Cluster whose servers run on separate hosts of a virtual network."""
 
     def __init__(self, folder: Path, net: Network, flags: Sequence[str]) -> None:
-        super().__init__(folder, len(net.addresses), addresses=net.addresses, flags=[KEEP_FAILED_SERVERS, *flags])
+        super().__init__(folder, len(net.addresses), addresses=net.addresses, flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS, *flags])
         self.network = net
         for host, server in enumerate(self.servers):
             server.prefix = net.prefix(host)

@@ -9,7 +9,7 @@ from http.client import HTTPResponse
 from itertools import count
 from pathlib import Path
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, Cluster, running, until
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, running, until
 
 CONNECTIONS = 64
 METRICS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
@@ -41,7 +41,7 @@ def count_requests(servers: Sequence[Agent]) -> float:
 
 
 def test_writes_of_a_busy_client_agent_bypass_the_followers(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, clients=1, flags=[METRICS])) as cluster:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, METRICS])) as cluster:
         client, numbers = cluster.clients[0], count()
         acknowledged: list[str] = []
 

@@ -57,9 +57,7 @@ def test_both_authorities_rotate_without_a_failed_request(tmp_path: Path) -> Non
     install(trusted, [old.file])
     install(own, old.issue("old_server", SERVER_NAME))
     # An election on a busy machine would fail writes for a different reason.
-    cluster = Cluster(
-        tmp_path, 3, clients=1, flags=[f'-hcl=ca_file = "{trusted}" {VERIFY} performance {{ raft_multiplier = 3 }}']
-    )
+    cluster = Cluster(tmp_path, 3, clients=1, flags=[f'-hcl=ca_file = "{trusted}" {VERIFY}'])
     (client,) = cluster.clients
     client.flags += ("-hcl=auto_encrypt { tls = true }",)
     for server in cluster.servers:

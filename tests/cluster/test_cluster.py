@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, Agent, Cluster, running, until
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
 from .virtual_agents import only_processes
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with running(Cluster(tmp_path, 3, clients=1)) as started:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS])) as started:
         yield started
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from discovery.model.server_members import LEFT
 
-from .agents import Agent, Cluster, fresh_address, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
@@ -171,7 +171,7 @@ def test_datacenter_that_has_left_is_not_listed_until_it_returns(datacenters: tu
 
 def test_server_that_returns_as_client_is_no_server_anywhere(tmp_path: Path) -> None:
     fast_wan = '-hcl=gossip_wan { probe_interval = "500ms" probe_timeout = "250ms" suspicion_mult = 3 }'
-    with running(Cluster(tmp_path, 3, flags=[fast_wan])) as cluster:
+    with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS, fast_wan])) as cluster:
         former, (other, _) = cluster.leader(), cluster.followers()
 
         def count_servers() -> set[int]:

@@ -35,11 +35,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("diagnosis"), 3, clients=1, flags=[f"-hcl={SETTINGS}"])
     for server in cluster.servers:
         with_slow_disk(server)
-    # The long timeouts that the faults need would delay the first election of three voters.
-    cluster.servers[0].flags += ("-bootstrap-expect=1",)
     with running(cluster):
-        until(lambda: len(cluster.leader().http("GET", "/v1/operator/autopilot/state")["Voters"]) == 3, "three voters")
-        until(lambda: cluster.clients[0].put("key", b"1"), "the first write")
+        assert cluster.clients[0].put("key", b"1")
         yield cluster
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.features.etcd.helpers import Client, etcd_flag
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, until
 from .distance import DelayingProxy, in_zones
 from .test_tls_agents import SERVER_NAME, files
 
@@ -41,7 +41,9 @@ class Zones(NamedTuple):
 def zones(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zones]:
     folder = tmp_path_factory.mktemp("distance")
     authority = Authority(folder)
-    cluster = Cluster(folder, 5, clients=1, flags=[f"-hcl={SETTINGS}{files(authority, authority.issue('agent', SERVER_NAME))}"])
+    cluster = Cluster(
+        folder, 5, clients=1, flags=[SHORT_TIMEOUTS, f"-hcl={SETTINGS}{files(authority, authority.issue('agent', SERVER_NAME))}"]
+    )
     for server in cluster.servers:
         server.flags += (etcd_flag(),)
     with in_zones(cluster, (0, 0, 1, 1, 2, 3), ROUND_TRIP_SECONDS) as proxy:

@@ -25,7 +25,7 @@ def fill(path: Path) -> None:
 def test_agent_on_full_disk_serves_reads_and_recovers(tmp_path: Path) -> None:
     """Also covers finding 12: a registration on a full disk gets the reason instead of an internal error."""
     with small_disk(tmp_path / "disk", "6m") as disk:
-        agent = Agent(disk, "n1", "-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }")
+        agent = Agent(disk, "n1", "-server", "-bootstrap")
         agent.log_file = tmp_path / "n1.log"
         agent.start().ready()
         try:

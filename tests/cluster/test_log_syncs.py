@@ -13,7 +13,7 @@ WRITES = 30
 def count_log_syncs(folder: Path, *flags: str) -> int:
     """Return how often an agent syncs its Raft log during `WRITES` sequential writes."""
     trace = folder / "trace"
-    agent = Agent(folder, "traced", "-hcl=performance { raft_multiplier = 1 }", *flags)
+    agent = Agent(folder, "traced", *flags)
     # With -D the agent remains the child of this process, so that `kill` reaches it.
     agent.prefix = [needs_strace(), "-D", "-f", "-y", "-o", str(trace), "-e", "trace=fsync,fdatasync"]
     try:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from . import nemesis
-from .agents import Agent, Cluster, running
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from .load import KEYS, KvLoad
 from .nemesis import KEEP_FAILED_SERVERS, TIMEOUT_SECONDS, needs_namespaces, running_on_network
 
@@ -18,7 +18,7 @@ def assert_converged(servers: list[Agent]) -> None:
 
 
 def test_history_is_linearizable_while_servers_are_killed(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, clients=1, flags=[KEEP_FAILED_SERVERS])) as cluster:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS])) as cluster:
         with KvLoad(cluster.agents, seed=1) as load:
             nemesis.kill_servers(cluster, load)
         load.assert_linearizable()
@@ -26,7 +26,10 @@ def test_history_is_linearizable_while_servers_are_killed(tmp_path: Path) -> Non
 
 
 def test_history_is_linearizable_while_servers_are_paused(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, flags=[KEEP_FAILED_SERVERS])) as cluster, KvLoad(cluster.servers, seed=2) as load:
+    with (
+        running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS])) as cluster,
+        KvLoad(cluster.servers, seed=2) as load,
+    ):
         nemesis.pause_servers(cluster, load)
     load.assert_linearizable()
 

@@ -92,7 +92,6 @@ def single_server(tmp_path: Path) -> Iterator[Agent]:
         "n1",
         "-server",
         "-bootstrap",
-        "-hcl=performance { raft_multiplier = 1 }",
         '-hcl=limits { rpc_handshake_timeout = "1s" }',
     )
     try:

@@ -48,7 +48,7 @@ def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -
 
 
 def test_fast_client_cannot_use_up_the_limit_for_all(tmp_path: Path) -> None:
-    settings = 'limits { request_limits { mode = "enforcing" write_rate = 40 } } performance { raft_multiplier = 3 }'
+    settings = 'limits { request_limits { mode = "enforcing" write_rate = 40 } }'
     with running(Cluster(tmp_path, 3, flags=[f"-hcl={settings}"])) as cluster:
         leader = cluster.leader()
         write_during_flood(leader, lambda: "request above the limit" in leader.log(), 50)

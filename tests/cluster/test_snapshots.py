@@ -15,7 +15,7 @@ import pytest
 from tests.transport.certificates import Authority
 from tests.wire.test_archive import make_archive, member
 
-from .agents import Agent, Cluster, running
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, running
 
 MAX_GROWTH_BYTES = 64 << 20
 
@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     certificate, key = authority.issue("server", "server.dc1.consul")
     tls = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
     flags = [f"-hcl={tls} verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"]
-    with running(Cluster(folder, 2, clients=1, flags=flags)) as started:
+    with running(Cluster(folder, 2, clients=1, flags=[SHORT_TIMEOUTS, *flags])) as started:
         started.servers[0].put("before", b"1")
         yield started
 

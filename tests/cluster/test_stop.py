@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from http.client import HTTPResponse
 from pathlib import Path
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, Cluster, running
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, running
 
 
 def send(stack: ExitStack, agent: Agent, request: str) -> socket.socket:
@@ -34,7 +34,7 @@ def receive(connection: socket.socket) -> tuple[int, bytes]:
 
 
 def test_requests_are_answered_at_each_kind_of_stop(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, clients=2)) as cluster, ExitStack() as stack:
+    with running(Cluster(tmp_path, 3, clients=2, flags=[SHORT_TIMEOUTS])) as cluster, ExitStack() as stack:
         cluster.leader().put("a", b"value")
         for agent, number in zip(cluster.clients, (signal.SIGTERM, signal.SIGINT), strict=True):
             queries = start_queries(stack, agent)

@@ -48,7 +48,7 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
 
 def test_unread_forwarded_lists_close_their_connection(tmp_path: Path) -> None:
     """A follower has its own copy of each reply. All of them together would need 1 GB."""
-    with running(Cluster(tmp_path, 2, flags=["-hcl=performance { raft_multiplier = 3 }"])) as cluster:
+    with running(Cluster(tmp_path, 2)) as cluster:
         (follower,) = cluster.followers()
         for number in range(200):
             follower.put(f"many/{number}", bytes(20_000))

@@ -67,7 +67,7 @@ async def test_exhausted_address_space_is_reported_once(caplog: pytest.LogCaptur
 
 
 def test_agent_with_exhausted_address_space_ends_cleanly(tmp_path: Path) -> None:
-    agent = Agent(tmp_path, "n1", "-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }").start().ready()
+    agent = Agent(tmp_path, "n1", "-server", "-bootstrap").start().ready()
     try:
         assert agent.put("before", b"1")
         assert agent.process is not None

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent, until
 from tests.cluster.test_acl_datacenters import MANAGEMENT, call, succeeds
-from tests.features.ranges.cluster import STABLE_LEADERS, RangeCluster, run_ranges
+from tests.features.ranges.cluster import RangeCluster, run_ranges
 
 from .vault import Vault, needs_vault
 
@@ -56,7 +56,7 @@ def check_writes_during(move: Callable[[], object], client: Agent, vault: Vault,
 @pytest.mark.timeout(600)
 @pytest.mark.long
 def test_vault_keeps_its_secrets_through_a_move_into_a_range_a_failover_and_the_move_back(tmp_path: Path) -> None:
-    cluster = RangeCluster(tmp_path, clients=1, flags=[ACL, *STABLE_LEADERS])
+    cluster = RangeCluster(tmp_path, clients=1, flags=[ACL])
     server, client = cluster.servers[0], cluster.clients[0]
     server.flags = (*server.flags, f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT}" }} }}')
     with run_ranges(cluster), ExitStack() as stack:

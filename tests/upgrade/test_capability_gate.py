@@ -7,7 +7,7 @@ from pathlib import Path
 from discovery.state.store import StateStore
 from discovery.wire import archive
 from tests.archives import pack
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, until
 from tests.schema import SCHEMA
 
 from . import later_agent
@@ -27,7 +27,7 @@ def build_archive(server: Agent, capability: str) -> bytes:
 
 
 def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
-    cluster = Cluster(tmp_path, 3, flags=[FREQUENT_SNAPSHOTS, "-hcl=autopilot { cleanup_dead_servers = false }"])
+    cluster = Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS, FREQUENT_SNAPSHOTS, "-hcl=autopilot { cleanup_dead_servers = false }"])
     first, second, last = cluster.servers
     usual, later = last.program, [sys.executable, later_agent.__file__]
     first.program = second.program = later

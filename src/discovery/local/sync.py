@@ -169,7 +169,7 @@ class Syncer:
                 self._tokens_of_services[key] = self._choose_token(entry)
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
-        _log.info("started state syncer")
+        _log.info("started state syncer", extra=fields(services=len(self._local.service_entries)))
 
     async def stop(self) -> None:
         """Stop all updates. A leaving agent calls this first, so that it does not register itself again."""
@@ -271,6 +271,8 @@ class Syncer:
             else:
                 self._failures, self._is_stalled = 0, False
                 if is_full_sync:
+                    if not self._has_synced:
+                        _log.info("first sync with the catalog finished")
                     self._has_synced = True
                     self._schedule_full_sync(_FULL_SYNC_SECONDS)
             ended.set()

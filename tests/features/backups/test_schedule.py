@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 from tests.config.helpers import BASE, load_fragments, read_error
 
 
@@ -22,7 +22,9 @@ def test_follower_recovers_from_failures_and_makes_restorable_backups(tmp_path: 
     directory, copies = tmp_path / "backups", tmp_path / "copies"
     directory.touch()
     command = json.dumps(["sh", "-c", f'ln "$DISCOVERY_BACKUP_FILE" {copies}/'])
-    with running(Cluster(tmp_path, 2, flags=[configure(directory, f'interval = "1s" retain = 1 args = {command}')])) as cluster:
+    with running(
+        Cluster(tmp_path, 2, flags=[SHORT_TIMEOUTS, configure(directory, f'interval = "1s" retain = 1 args = {command}')])
+    ) as cluster:
         (follower,) = cluster.followers()
         pattern = f"dc1-{follower.name}-*.snap"
         follower.put("key", b"saved")

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.features.diagnostics.doctor.target import Target
 from tests.cli.programs import FakeAgent, run_in_process
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority
 
 KEY, OTHER_KEY = (base64.b64encode(letter * 32).decode() for letter in (b"a", b"b"))
@@ -194,7 +194,7 @@ def test_suspended_agent_does_not_block_the_report(tmp_path: Path, start: Start)
 
 
 def test_lost_quorum_names_the_missing_servers(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, flags=['-hcl=performance { rpc_hold_timeout = "100ms" }'])) as cluster:
+    with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS, '-hcl=performance { rpc_hold_timeout = "100ms" }'])) as cluster:
         survivor = cluster.leader()
         lost = [server for server in cluster.servers if server is not survivor]
         until(lambda: len(survivor.http("GET", "/v1/status/peers")) == 3, "three voters")

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 
 from .helpers import Client, etcd_flag, run_etcd_agent, run_real_etcd
 
@@ -17,7 +17,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=[etcd_flag()])) as started:
+    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=[SHORT_TIMEOUTS, etcd_flag()])) as started:
         yield started
 
 

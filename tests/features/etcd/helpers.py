@@ -28,8 +28,7 @@ def etcd_flag(settings: str = "") -> str:
 
 def run_etcd_agent(folder: Path, settings: str = "", *flags: str) -> contextlib.AbstractContextManager[Agent]:
     """Run a single server that keeps its data across restarts."""
-    fast = "-hcl=performance { raft_multiplier = 1 }"
-    return run_agent(folder, "single", "-server", "-bootstrap", fast, etcd_flag(settings), *flags)
+    return run_agent(folder, "single", "-server", "-bootstrap", etcd_flag(settings), *flags)
 
 
 def require(program: str) -> str:

@@ -149,7 +149,8 @@ def test_token_and_lease_expiry_survive_the_leader(cluster: Cluster, root: Clien
     root.call("Put", key=b"ann/leased", lease=root.call("LeaseGrant", TTL=3).ID)
     leader = cluster.leader()
     leader.kill()
-    until(lambda: attempt(client, "Put", key=b"ann/1") == "OK", "a write at the new leader")
+    cluster.leader()
+    assert attempt(client, "Put", key=b"ann/1") == "OK"
     leader.start().ready()
     with Client(leader.address) as restarted:
         assert attempt(restarted, "Range", key=b"ann/1", serializable=True).endswith(NO_USER)

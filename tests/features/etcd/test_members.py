@@ -11,14 +11,15 @@ import pytest
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.raft.messages import AppendEntries
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 from tests.server.rig import start_cluster
 
 from .helpers import Client, etcd_flag, etcdctl, run_etcd_agent
 
 FLAGS = (
     etcd_flag(),
-    '-hcl=performance { leave_drain_time = "1ms", raft_multiplier = 1, rpc_hold_timeout = "20s" }',
+    SHORT_TIMEOUTS,
+    '-hcl=performance { leave_drain_time = "1ms", rpc_hold_timeout = "20s" }',
     '-hcl=autopilot { server_stabilization_time = "1h", cleanup_dead_servers = false }',
 )
 

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 
 from .helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
@@ -154,7 +154,7 @@ def test_corruption_alarm_fails_only_the_readiness(agent: Agent, client: Client)
 
 def test_health_and_metrics_report_failures_of_servers(tmp_path: Path) -> None:
     flags = [etcd_flag(), '-hcl=performance { rpc_hold_timeout = "1s" }', KEEP_FAILED_SERVERS]
-    with running(Cluster(tmp_path, 3, flags=flags)) as cluster:
+    with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS, *flags])) as cluster:
         changes = {server: scrape(server.address)["etcd_server_leader_changes_seen_total"] for server in cluster.servers}
         killed = cluster.leader()
         (failed,) = re.findall(r'server_id=("\w+")', fetch(killed.address, "/metrics")[1])

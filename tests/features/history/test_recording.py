@@ -15,11 +15,11 @@ import pytest
 from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
 from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
 from tests.storage.rig import small_disk
 
 HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'
-SERVER = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }", "-hcl=telemetry { disable_hostname = true }")
+SERVER = ("-server", "-bootstrap", "-hcl=telemetry { disable_hostname = true }")
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }'
 
 
@@ -203,7 +203,7 @@ def test_development_mode_leaves_no_file(tmp_path: Path) -> None:
 
 def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) -> None:
     """The leader is killed and restarted, and so is a client. All agents record."""
-    with running(Cluster(tmp_path, 3, clients=1, flags=[HISTORY, "-log-level=info"])) as cluster:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, HISTORY, "-log-level=info"])) as cluster:
         leader, client, target = cluster.leader(), cluster.clients[0], cluster.followers()[0]
         for agent in cluster.agents:
             wait_for(agent, "count(*) > 0 FROM checks", [(1,)])

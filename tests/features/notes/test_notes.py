@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 
 TOKEN = "0b0f3f5e-6c1d-4f55-9a53-2f6e0c7d9a11"
 FLAGS = (
@@ -19,7 +19,7 @@ FLAGS = (
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    agents = Cluster(tmp_path, 3, clients=1, flags=FLAGS)
+    agents = Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, *FLAGS])
     for agent in agents.agents:
         agent.program = [sys.executable, "-m", "tests.features.notes"]
     with running(agents):

@@ -14,8 +14,6 @@ from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
 ZONES = "abc"
 SETTLE_SECONDS = 90.0
 """Time limit for a change of ranges, which starts several processes one after the other."""
-STABLE_LEADERS = ("-hcl=performance { raft_multiplier = 4 }",)
-"""Flags for tests whose requests an election would fail, so that a busy machine causes none."""
 
 
 class RangeCluster(Cluster):
@@ -44,14 +42,6 @@ class RangeCluster(Cluster):
                 "-hcl=ranges { processes = 1 }",
                 f"-hcl=ranges {{ {settings} }}",
             )
-
-    def start(self) -> "RangeCluster":
-        """Start all agents. With `STABLE_LEADERS`, the first election alone takes up to eight seconds."""
-        for agent in self.agents:
-            agent.start()
-        for agent in self.agents:
-            until(agent.leader, f"{agent.name} to know a leader", SETTLE_SECONDS)
-        return self
 
     def _find_running(self) -> Agent:
         return next(server for server in self.servers if server.process is not None)

@@ -24,7 +24,6 @@ from tests.schema import SCHEMA
 
 from .cluster import (
     SETTLE_SECONDS,
-    STABLE_LEADERS,
     RangeCluster,
     list_range_processes,
     list_replica_directories,
@@ -89,7 +88,7 @@ def download_while_ranges_are_deleted(cluster: RangeCluster) -> bytes:
 def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
     folder = tmp_path_factory.mktemp("saved")
     by_command, paused, directory = folder / "command.snap", folder / "paused.snap", folder / "scheduled"
-    cluster = RangeCluster(folder, flags=STABLE_LEADERS)
+    cluster = RangeCluster(folder)
     cluster.servers[0].flags += (f'-hcl=backup {{ directory = "{directory}" interval = "2s" retain = 0 }}',)
     with run_ranges(cluster):
         cluster.create("a/", Depth=1, MaxSize=1 << 30)
@@ -150,7 +149,7 @@ def count_keys(agent: Agent) -> Any:
 
 
 def test_restores_replace_keys_and_ranges_and_raise_indexes(saved: Saved, tmp_path: Path) -> None:
-    with run_ranges(RangeCluster(tmp_path, flags=STABLE_LEADERS)) as cluster, ThreadPoolExecutor(1) as thread:
+    with run_ranges(RangeCluster(tmp_path)) as cluster, ThreadPoolExecutor(1) as thread:
         server, leader = cluster.followers()[0], cluster.leader()
         assert server.put("a/key", b"plain")
         plain, plain_keys = server.exchange("GET", "/v1/snapshot")[2], read_all(server)

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.agents import Agent, run_agent, until
 from tests.features.sql.agents import SQL_PORT
 
-from .cluster import STABLE_LEADERS, RangeCluster, run_command, run_ranges
+from .cluster import RangeCluster, run_command, run_ranges
 
 
 def read_gauges(agent: Agent) -> dict[str, float]:
@@ -35,7 +35,7 @@ def check_sql(agent: Agent) -> None:
 
 
 def test_operator_creates_inspects_drains_and_deletes_a_range(tmp_path: Path) -> None:
-    cluster = RangeCluster(tmp_path, 4, flags=STABLE_LEADERS)
+    cluster = RangeCluster(tmp_path, 4)
     agent = cluster.servers[0]
     agent.flags += (f"-sql-port={SQL_PORT}",)
     with run_ranges(cluster):

@@ -15,7 +15,7 @@ from tests.conformance.client import Http, Server
 from tests.conformance.scenario_files import Scenario, load_scenarios
 from tests.conformance.suite import check, judge
 
-from .cluster import STABLE_LEADERS, RangeCluster, run_ranges
+from .cluster import RangeCluster, run_ranges
 
 RUN = "qranged1"
 INDEX_MARGIN = 50
@@ -39,7 +39,7 @@ SCENARIOS = sorted(filter(is_selected, load_scenarios("main")), key=lambda scena
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), flags=STABLE_LEADERS), f"{RUN}/") as cluster:
+    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges")), f"{RUN}/") as cluster:
         # Other agents add a prefix to the texts of errors.
         yield Server(cluster.leader().address, None)
 

@@ -18,7 +18,6 @@ from tests.cluster.agents import Agent, until
 
 from .cluster import (
     SETTLE_SECONDS,
-    STABLE_LEADERS,
     RangeCluster,
     kill_with_range_processes,
     list_range_processes,
@@ -32,7 +31,7 @@ HEALTH = "/v1/operator/autopilot/health"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RangeCluster]:
     """Return three servers without a range. Each test deletes its prefix."""
-    created = RangeCluster(tmp_path_factory.mktemp("ranges"), flags=STABLE_LEADERS, settings='merge_after = "1s"')
+    created = RangeCluster(tmp_path_factory.mktemp("ranges"), settings='merge_after = "1s"')
     with run_ranges(created):
         yield created
 
@@ -165,7 +164,7 @@ def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
 
 def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
     """One cluster serves all steps, because its start takes most of the time."""
-    with run_ranges(RangeCluster(tmp_path, 5, flags=STABLE_LEADERS, settings='repair_after = "2s"'), "vault/") as cluster:
+    with run_ranges(RangeCluster(tmp_path, 5, settings='repair_after = "2s"'), "vault/") as cluster:
         drained = cluster.find_range_leader("vault/")
         assert drained.put("vault/key", b"value")
         until(lambda: count_voters(drained) == 5, "five voters")
@@ -198,7 +197,7 @@ def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_range_without_majority_keeps_its_servers_until_it_is_recovered(tmp_path: Path) -> None:
-    with run_ranges(RangeCluster(tmp_path, 5, flags=[*STABLE_LEADERS, "-hcl=autopilot { min_quorum = 3 }"]), "vault/") as cluster:
+    with run_ranges(RangeCluster(tmp_path, 5, flags=["-hcl=autopilot { min_quorum = 3 }"]), "vault/") as cluster:
         survivor = cluster.find_range_leader("vault/")
         until(lambda: count_voters(survivor) == 5, "five voters")
         assert survivor.put("vault/key", b"last")

@@ -18,11 +18,10 @@ from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.features.history.test_recording import select, wait_for
 from tests.features.sql.agents import MANAGEMENT_TOKEN, SQL_PORT
 
-from .cluster import SETTLE_SECONDS, STABLE_LEADERS, RangeCluster, list_range_processes, run_command, run_ranges
+from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, run_command, run_ranges
 
 TOKENS = f'initial_management = "{MANAGEMENT_TOKEN}" default = "{MANAGEMENT_TOKEN}"'
 FLAGS = (
-    *STABLE_LEADERS,
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {TOKENS} }} }}',
     '-hcl=history { retention = "1d" kv_prefixes = ["recorded/"] }',
 )

@@ -33,7 +33,7 @@ from discovery.transport.connection_types import CHILD_PROCESS, RAFT, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import SERVER_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, until
 from tests.cluster.raft_attacks import encode_hello
 from tests.cluster.test_tls_agents import SERVER_NAME, files
 from tests.transport.certificates import Authority
@@ -60,7 +60,9 @@ class SecureCluster(RangeCluster):
         self.authority = Authority(folder)
         self.server_pair, self.client_pair = self.authority.issue("server", SERVER_NAME), self.authority.issue("client")
         tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
-        super().__init__(folder, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
+        super().__init__(
+            folder, clients=1, flags=[SHORT_TIMEOUTS, f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}']
+        )
         checks = "verify_outgoing = true verify_server_hostname = true"
         for server in self.servers:
             rpc = f"{files(self.authority, self.server_pair)} {checks} verify_incoming = true"

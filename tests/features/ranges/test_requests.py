@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.agents import Agent, until
 
-from .cluster import STABLE_LEADERS, RangeCluster, list_range_processes, run_ranges
+from .cluster import RangeCluster, list_range_processes, run_ranges
 
 TOKEN = "5d9c1f0e-7a52-4b1c-9d0e-3c6f2a8b7e41"
 ACL = f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ initial_management = "{TOKEN}", default = "{TOKEN}" }} }}'
@@ -23,7 +23,7 @@ ACL = f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ initial_m
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RangeCluster]:
-    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), clients=1, flags=(ACL, *STABLE_LEADERS)), "r/v/") as cluster:
+    with run_ranges(RangeCluster(tmp_path_factory.mktemp("ranges"), clients=1, flags=[ACL]), "r/v/") as cluster:
         yield cluster
 
 

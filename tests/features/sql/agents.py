@@ -11,7 +11,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 from psycopg.rows import TupleRow
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.transport.certificates import Authority
 
 SQL_PORT = 8432
@@ -67,11 +67,9 @@ class SqlAgent(Agent):
 
 @contextlib.contextmanager
 def run_sql_agent(agent: SqlAgent) -> Iterator[SqlAgent]:
-    """Start an agent, wait until it is in the catalog, and kill it afterwards. Connections wait for the SQL process."""
+    """Start an agent, wait until it is ready, and kill it afterwards."""
     try:
-        agent.start().ready()
-        until(lambda: agent.name in [node["Node"] for node in agent.http("GET", "/v1/catalog/nodes")], "the registration")
-        yield agent
+        yield agent.start().ready()
     finally:
         agent.kill()
 

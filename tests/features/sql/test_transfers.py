@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psycopg
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Cluster, running, until
 
 from .agents import SqlAgent, run_sql_agent
 
@@ -38,7 +38,7 @@ def transfer(agent: SqlAgent, seed: int, stop: threading.Event, commits: list[in
 
 
 def test_transfers_keep_the_sum_while_leaders_are_killed(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3)) as cluster:
+    with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS])) as cluster:
         client = SqlAgent(tmp_path, "sql", *(f"-retry-join={server.address}" for server in cluster.servers))
         with run_sql_agent(client) as agent, ThreadPoolExecutor(CLIENTS) as pool:
             for number in range(ACCOUNTS):

@@ -17,7 +17,7 @@ from .example import fail_database, fill_shop
 from .example_mesh import fill_mesh
 from .past import HISTORY, MINUTE, Past, write_past
 
-_SETTINGS = "-hcl=connect { enabled = true }  performance { raft_multiplier = 5 }"
+_SETTINGS = "-hcl=connect { enabled = true }"
 
 
 @contextmanager

@@ -14,12 +14,12 @@ from discovery.features.history.reading.reader import HistoryReader
 from discovery.features.history.schema import HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.server_members import ALIVE
-from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
 
 ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 ACL: Final = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}'
 HISTORY: Final = '-hcl=history { retention = "1d" }'
-SINGLE: Final = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }")
+SINGLE: Final = ("-server", "-bootstrap")
 
 
 def list_nodes(agent: Agent, token: str) -> set[str]:
@@ -31,7 +31,7 @@ def wait_for_nodes(agent: Agent, token: str, expected: set[str]) -> None:
 
 
 def test_history_follows_permissions_and_needs_no_leader(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 3, clients=1, flags=[ACL, "-hcl=autopilot { cleanup_dead_servers = false }"])
+    cluster = Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, ACL, "-hcl=autopilot { cleanup_dead_servers = false }"])
     plain, first, second = cluster.servers
     (client,) = cluster.clients
     first.flags += (HISTORY,)

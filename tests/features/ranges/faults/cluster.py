@@ -7,7 +7,7 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
 from tests.cluster.network import Network, network
 from tests.features.ranges.cluster import SETTLE_SECONDS, ZONES, RangeCluster, list_range_processes
 
@@ -21,7 +21,7 @@ class ZonedCluster(RangeCluster):
     """Cluster on `net`. `settings` is HCL for the block `ranges`."""
 
     def __init__(self, folder: Path, net: Network, flags: Sequence[str], settings: str) -> None:
-        flags = ("-log-level=info", *flags)
+        flags = ("-log-level=info", SHORT_TIMEOUTS, *flags)
         super().__init__(folder, SERVERS, clients=1, flags=flags, settings=settings, addresses=net.addresses[:SERVERS])
         self.network = net
         self.client = self.clients[0]
