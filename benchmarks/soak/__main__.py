@@ -170,7 +170,6 @@ def main() -> int:
             agent.log_file = options.output / agent.log_file.name
             agent.log_file.write_text("")
         with running(cluster), contextlib.closing(Activity(cluster)) as activity:
-            activity.wait_until_ready()
             soak = Soak(cluster, activity)
             soak.fill_change_feed()
             soak.run(options.minutes)

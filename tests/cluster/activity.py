@@ -15,7 +15,6 @@ import sys
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -104,15 +103,6 @@ class Activity:
             self.save_snapshot,
             self.compact_etcd,
         )
-
-    def wait_until_ready(self) -> None:
-        """Wait until the leader has created the management token, and all agents are in the catalog."""
-        agents = self._cluster.agents
-        for agent in agents:
-            until(partial(self._knows_nodes, agent, len(agents)), f"{agent.name} to know all nodes")
-
-    def _knows_nodes(self, agent: Agent, count: int) -> bool:
-        return len(agent.http("GET", f"/v1/catalog/nodes?stale&token={self._cluster.token}")) == count
 
     def close(self) -> None:
         self.disconnect()

@@ -1,4 +1,4 @@
-"""What logs and errors of a cluster say about requests, slow servers and lost servers. The last test ends the cluster."""
+"""What logs and errors of a cluster say about requests, slow servers and lost servers."""
 
 import contextlib
 import re
@@ -30,14 +30,27 @@ def with_slow_disk(agent: Agent) -> Agent:
     return agent
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path_factory.mktemp("diagnosis"), 3, clients=1, flags=[f"-hcl={SETTINGS}"])
+@contextlib.contextmanager
+def run_cluster(folder: Path) -> Iterator[Cluster]:
+    cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={SETTINGS}"])
     for server in cluster.servers:
         with_slow_disk(server)
     with running(cluster):
         assert cluster.clients[0].put("key", b"1")
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with run_cluster(tmp_path_factory.mktemp("diagnosis")) as started:
+        yield started
+
+
+@pytest.fixture
+def own_cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Yield a cluster whose servers the test may change."""
+    with run_cluster(tmp_path) as started:
+        yield started
 
 
 @contextlib.contextmanager
@@ -170,20 +183,17 @@ def test_finding_11_restart_leaves_the_service_in_the_catalog(patient_cluster: C
     assert leader.http("GET", "/v1/catalog/service/web")[0]["CreateIndex"] == before["CreateIndex"]
 
 
-def test_new_server_reports_its_progress(cluster: Cluster, tmp_path: Path) -> None:
-    leader = cluster.leader()
+def test_new_server_reports_its_progress(own_cluster: Cluster, tmp_path: Path) -> None:
+    leader = own_cluster.leader()
 
     def has_compacted() -> bool:
         leader.put("filler", b"1")
         return int(leader.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_snapshot_index"]) > 20
 
     until(has_compacted, "a snapshot")
-    # The new server must not become a voter, because the next test counts them.
-    settings = leader.http("GET", "/v1/operator/autopilot/configuration")
-    leader.http("PUT", "/v1/operator/autopilot/configuration", settings | {"ServerStabilizationTime": "1h"})
     new = with_slow_disk(Agent(tmp_path, "new", "-server", f"-retry-join={leader.address}"))
     command = [sys.executable, "-m", "discovery", "operator", "raft", "list-peers"]
-    command.append(f"-http-addr={cluster.clients[0].address}:{HTTP_PORT}")
+    command.append(f"-http-addr={own_cluster.clients[0].address}:{HTTP_PORT}")
     try:
         with stalled_disks(new):
             new.start()
@@ -195,13 +205,13 @@ def test_new_server_reports_its_progress(cluster: Cluster, tmp_path: Path) -> No
         new.kill()
 
 
-def test_finding_7_missing_leader_names_the_missing_voters(cluster: Cluster) -> None:
-    assert len(cluster.leader().http("GET", "/v1/operator/autopilot/state")["Voters"]) == 3
-    survivor = cluster.followers()[0]
-    lost = [server for server in cluster.servers if server is not survivor]
+def test_finding_7_missing_leader_names_the_missing_voters(own_cluster: Cluster) -> None:
+    assert len(own_cluster.leader().http("GET", "/v1/operator/autopilot/state")["Voters"]) == 3
+    survivor = own_cluster.followers()[0]
+    lost = [server for server in own_cluster.servers if server is not survivor]
     for server in lost:
         server.kill()
     expected = f"No cluster leader (1 of 3 voters reachable; missing: {lost[0].name}, {lost[1].name})".encode()
     until(lambda: expected == survivor.status_of("PUT", "/v1/kv/key")[2], "the reason at the server")
-    until(lambda: expected in cluster.clients[0].status_of("PUT", "/v1/kv/key")[2], "the reason at the client agent")
+    until(lambda: expected in own_cluster.clients[0].status_of("PUT", "/v1/kv/key")[2], "the reason at the client agent")
     assert "no quorum" in survivor.log()

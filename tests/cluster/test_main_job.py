@@ -3,7 +3,7 @@
 from functools import partial
 from pathlib import Path
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from .agents import Agent, Cluster, running, until
 
 
 def finds_ports(agent: Agent, expected: set[int]) -> bool:
@@ -24,10 +24,10 @@ def register(agent: Agent, port: int) -> None:
 
 
 def test_services_and_keys_survive_the_loss_of_the_leader(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS])) as cluster:
+    with running(Cluster(tmp_path, 3, clients=1)) as cluster:
         client = cluster.clients[0]
         register(client, 8001)
-        until(lambda: client.put("greeting", b"hello"), "a write")
+        assert client.put("greeting", b"hello")
         wait_for_ports(cluster.agents, {8001})
 
         leader = cluster.leader()

@@ -32,7 +32,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProtectedClust
 @pytest.fixture
 def activity(cluster: ProtectedCluster) -> Iterator[Activity]:
     with contextlib.closing(Activity(cluster)) as created:
-        created.wait_until_ready()
         yield created
 
 
@@ -111,7 +110,6 @@ def test_closed_rpc_connections_leave_no_garbage(cluster: ProtectedCluster, acti
         client.kill()
         activity.disconnect()
         client.start().ready()
-        activity.wait_until_ready()
 
     assert find_garbage(cluster, restart_client, cluster.servers) == {}
 

@@ -36,7 +36,6 @@ def agent(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     agent = Agent(tmp_path_factory.mktemp("agent"), "dev", "-dev", "-hcl", CONFIG).start()
     try:
         agent.ready()
-        until(lambda: agent.http("GET", "/v1/health/service/shop"), "service in the catalog")
         yield agent
     finally:
         agent.kill()

@@ -12,7 +12,7 @@ import pytest
 from discovery.cli.commands.init import INIT
 from tests.namespaces import moved_into
 
-from .agents import Agent, until
+from .agents import Agent
 from .network import can_create_namespaces
 
 PRODUCTION_FILE = Path(__file__).parents[1] / "config" / "production.hcl"
@@ -64,7 +64,7 @@ def test_production_file_starts_a_cluster_with_mutual_tls(tmp_path: Path, monkey
         for agent in (*agents, client):
             agent.start()
         client.ready()
-        until(lambda: client.put("a", b"1"), "a write through the client")
+        assert client.put("a", b"1")
         for agent in agents:
             agent.wait_for_value("a", b"1")
             assert "TLS-Outgoing: true, TLS-Incoming: true" in agent.log()

@@ -29,7 +29,6 @@ def test_view_serves_http_and_dns_until_the_token_or_the_server_is_gone(tmp_path
         )
     server.flags = (*server.flags, f"-hcl={SERVER_ACL}")
     with running(cluster), ThreadPoolExecutor() as pool:
-        until(lambda: manage(server, "GET", "/v1/acl/token/self"), "the management token")
         until(lambda: watch_one_change(client, server, MANAGEMENT) == "streaming", "a change from the view")
         (_, owner), (accessor, secret) = (create_token(server, name, RULES) for name in ("owner", "second"))
         index, _, nodes = read(server, f"token={secret}")

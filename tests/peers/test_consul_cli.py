@@ -59,7 +59,6 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(tmp_path_factory.mktemp("agent"), "n1", "-dev").start()
     try:
         agent.ready()
-        until(lambda: agent.http("GET", "/v1/health/state/passing"), "the agent to be in its catalog")
         yield agent
     finally:
         agent.kill()

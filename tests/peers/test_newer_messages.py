@@ -11,7 +11,7 @@ from discovery.model import methods
 from discovery.transport.connection_types import RPC
 from discovery.transport.rpc import consul_servers
 from discovery.wire import consul_forms, msgpack_rpc
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.transport.rpc.helpers import RawConnection
 
 from .test_consul import run_agent
@@ -38,7 +38,6 @@ def unpack(data: bytes) -> list[Any]:
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     acl = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" default = "{ROOT}" }} }}'
     with run_agent(Agent(tmp_path_factory.mktemp("server"), "s", "-server", "-bootstrap", acl)) as agent:
-        until(lambda: agent.http("GET", "/v1/catalog/nodes"), "the server's node")
         yield agent
 
 

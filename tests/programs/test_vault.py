@@ -60,7 +60,7 @@ def test_vault_keeps_its_secrets_through_a_move_into_a_range_a_failover_and_the_
     server, client = cluster.servers[0], cluster.clients[0]
     server.flags = (*server.flags, f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT}" }} }}')
     with run_ranges(cluster), ExitStack() as stack:
-        until(lambda: call(server, "PUT", "acl/policy", {"Name": "vault", "Rules": RULES})[0] == 200, "the policy")
+        assert call(server, "PUT", "acl/policy", {"Name": "vault", "Rules": RULES})[0] == 200
         token = call(server, "PUT", "acl/token", {"Policies": [{"Name": "vault"}]})[1]["SecretID"]
         until(lambda: str(call(server, "GET", "health/state/passing")).count("serfHealth") == 4, "the checks of all nodes")
         for each in cluster.servers:

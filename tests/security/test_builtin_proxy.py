@@ -32,7 +32,7 @@ def shared_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setup]:
     cluster = Cluster(tmp_path_factory.mktemp("builtin"), 1, clients=1, flags=(ACL, "-hcl=connect { enabled = true }"))
     with running(cluster), contextlib.ExitStack() as stack:
         host, mesh = Host(cluster.clients[0], stack, MANAGEMENT_TOKEN), Mesh(cluster.clients[0])
-        until(lambda: mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "api", "Sources": ALLOW_WEB}), "the first write")
+        mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "api", "Sources": ALLOW_WEB})
         mesh.write("jwt-provider", "login", Issuer="a", JSONWebKeySet={"Local": {"Filename": "keys.json"}})
         mesh.write("proxy-defaults", "global", Config={"protocol": "http"})
         port = host.register("api")

@@ -55,7 +55,6 @@ def shared_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
         program, mesh.agent.program = mesh.agent.program, [sys.executable, "-c", PROGRAM]
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready().program = program
-        until(lambda: mesh.api("GET", "acl/token/self"), "the management token")
         mesh.write(INTENTIONS, "*", Sources=[{"Name": "*", "Action": "allow"}])
         mesh.write("proxy-defaults", "global", Config={"protocol": "http"})
         mesh.write("ingress-gateway", "edge", **listen())

@@ -42,7 +42,6 @@ _ENTRIES: list[dict[str, Any]] = [
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     folder = tmp_path_factory.mktemp("topology")
     with run_agent(folder, "s1", "-dev", "-log-level=info", _ACL) as server:
-        until(lambda: server.http("GET", f"/v1/acl/token/self?token={_ROOT}"), "the first token")
         for name, upstreams in _UPSTREAMS.items():
             listeners = [each | {"LocalBindPort": 9000 + place} for place, each in enumerate(upstreams)]
             proxy = {"DestinationServiceName": name, "Upstreams": listeners}

@@ -52,28 +52,20 @@ class RangeCluster(Cluster):
 
     def create(self, prefix: str, **settings: object) -> Any:
         """Declare a ranged prefix, and return its first range when it is healthy. `settings` has fields such as `MaxSize`."""
-        self._repeat("POST", prefix, settings, until_state=("creating", "ready"))
+        self._send("POST", prefix, settings)
         return self.wait_until_healthy(prefix)
 
     def delete(self, prefix: str) -> None:
         """Move the keys of a ranged prefix back into the main group, and wait for that."""
-        self._repeat("DELETE", prefix, None, until_state=("deleting", ""))
+        self._send("DELETE", prefix, None)
         until(lambda: not self._get_state(prefix), f"the end of {prefix}", SETTLE_SECONDS)
 
     def _get_state(self, prefix: str) -> str:
         return next((each["State"] for each in self.list_ranges()["Prefixes"] if each["Prefix"] == prefix), "")
 
-    def _repeat(self, method: str, prefix: str, body: object, *, until_state: tuple[str, ...]) -> None:
-        """Send a request until it has taken effect. It fails during an election, and until gossip has spread the features."""
-
-        def send() -> bool:
-            if self._get_state(prefix) not in until_state:
-                status, _, text = self._find_running().status_of(method, f"/v1/operator/range/prefix/{prefix}", body)
-                if status != 200:
-                    raise ValueError(text)
-            return True
-
-        until(send, f"{method} of {prefix}")
+    def _send(self, method: str, prefix: str, body: object) -> None:
+        status, _, text = self._find_running().status_of(method, f"/v1/operator/range/prefix/{prefix}", body)
+        assert status == 200, text
 
     def wait_until_healthy(self, prefix: str) -> Any:
         """Wait until a prefix is ready and its ranges have all their replicas. Return the first range."""

@@ -172,7 +172,7 @@ def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
         until(lambda: read_health(drained).items() >= {"Healthy": True, "FailureTolerance": 1}.items(), "the range's tolerance")
 
         assert drained.http("PUT", f"/v1/operator/range/drain/{drained.name}")["Remaining"]
-        until(lambda: drained.http("POST", "/v1/operator/raft/transfer-leader"), "a new controller")
+        assert drained.http("POST", "/v1/operator/raft/transfer-leader")
         killed = wait_for_holders(cluster, without=[drained])[0]
         until(lambda: not list_replica_directories(drained), "the deletion of the drained replica")
 

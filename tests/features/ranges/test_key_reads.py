@@ -33,7 +33,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RangeCluster]:
     created = RangeCluster(tmp_path_factory.mktemp("key-reads"), 3, clients=1, flags=FLAGS)
     created.clients[0].flags += (f"-sql-port={SQL_PORT}",)
     with run_ranges(created):
-        until(lambda: created.clients[0].put("ready", b""), "the management token")
         yield created
 
 
@@ -136,7 +135,7 @@ def test_listen_and_history_continue_through_moves(cluster: RangeCluster) -> Non
 def test_search_and_locks_include_ranged_keys(cluster: RangeCluster) -> None:
     agent, keys = cluster.clients[0], ["ui/a", "ui/ranged/a", "ui/ranged/b", "ui/z"]
     cluster.create("ui/ranged/")
-    session = until(lambda: agent.http("PUT", "/v1/session/create", {})["ID"], "a session")
+    session = agent.http("PUT", "/v1/session/create", {})["ID"]
     for key in keys:
         assert agent.put(f"{key}?acquire={session}", b"needle")
     token = create_token(agent, "ui", 'key_prefix "ui/" { policy = "read" } key "ui/ranged/b" { policy = "deny" }')

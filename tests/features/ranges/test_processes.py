@@ -33,7 +33,7 @@ from discovery.transport.connection_types import CHILD_PROCESS, RAFT, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.cluster.raft_attacks import encode_hello
 from tests.cluster.test_tls_agents import SERVER_NAME, files
 from tests.transport.certificates import Authority
@@ -60,9 +60,7 @@ class SecureCluster(RangeCluster):
         self.authority = Authority(folder)
         self.server_pair, self.client_pair = self.authority.issue("server", SERVER_NAME), self.authority.issue("client")
         tokens = f'tokens {{ initial_management = "{MANAGEMENT}" default = "{MANAGEMENT}" }}'
-        super().__init__(
-            folder, clients=1, flags=[SHORT_TIMEOUTS, f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}']
-        )
+        super().__init__(folder, clients=1, flags=[f'-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}'])
         checks = "verify_outgoing = true verify_server_hostname = true"
         for server in self.servers:
             rpc = f"{files(self.authority, self.server_pair)} {checks} verify_incoming = true"
@@ -124,8 +122,7 @@ def cluster(shared: SecureCluster) -> SecureCluster:
 
 
 def write(agent: Agent, key: str, value: bytes) -> None:
-    """Write a key. A busy machine can cause an election at any time, after which the outcome of a write is unknown."""
-    until(lambda: agent.put(PREFIX + key, value), f"a write of {key}", SETTLE_SECONDS)
+    assert agent.put(PREFIX + key, value)
 
 
 def wait_for(agent: Agent, key: str, value: bytes) -> None:
@@ -232,8 +229,8 @@ def test_replica_without_its_log_is_replaced_under_a_new_id(cluster: SecureClust
 def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureCluster) -> None:
     server = cluster.servers[0]
     rules = f'key_prefix "{PREFIX}own/" {{ policy = "write" }}'
-    policy = until(lambda: server.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules}), "a policy")
-    token = until(lambda: server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}), "a token")
+    policy = server.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules})
+    token = server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
 
     def put(key: str, secret: str) -> str:
         request = KVSRequest(op="set", token=secret, dir_ent=DirEntry(key=PREFIX + key, value=b"v"))
@@ -242,7 +239,7 @@ def test_process_checks_tokens_and_learns_of_their_deletion(cluster: SecureClust
     until(lambda: put("own/key", token["SecretID"]) == "True", "a permitted write")
     assert put("other", token["SecretID"]).startswith("403 Permission denied")
     assert put("own/key", "").startswith("403 Permission denied")
-    until(lambda: server.status_of("DELETE", f"/v1/acl/token/{token['AccessorID']}")[0] < 500, "the deletion of the token")
+    server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")
     until(lambda: put("own/key", token["SecretID"]).startswith("403 ACL not found"), "the refusal of the token")
 
 
@@ -250,17 +247,17 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
     (client,) = cluster.clients
     range_id = cluster.wait_until_healthy(PREFIX)["ID"]
     rules = f'key_prefix "{PREFIX}" {{ policy = "write" }}'
-    policy = until(lambda: client.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules}), "a policy")
+    policy = client.http("PUT", "/v1/acl/policy", {"Name": uuid.uuid4().hex, "Rules": rules})
 
     def create_token(agent: Agent) -> Any:
-        return until(lambda: agent.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}), "a token")
+        return agent.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
 
     def put(token: Any) -> int:
         return client.status_of("PUT", f"/v1/kv/{PREFIX}stopped?token={token['SecretID']}", b"")[0]
 
     old = create_token(client)
-    session = until(lambda: client.http("PUT", "/v1/session/create", {"Checks": [], "LockDelay": "0s"}), "a session")["ID"]
-    until(lambda: client.put(f"{PREFIX}held?acquire={session}", b""), "the lock")
+    session = client.http("PUT", "/v1/session/create", {"Checks": [], "LockDelay": "0s"})["ID"]
+    assert client.put(f"{PREFIX}held?acquire={session}", b"")
     until(lambda: put(old) == 200, "a write with the token")
     stopped = cluster.find_range_leader(PREFIX)
     healthy = next(each for each in cluster.servers if each is not stopped)
@@ -438,7 +435,7 @@ def test_server_shows_the_metrics_of_its_process(cluster: SecureCluster) -> None
 def test_root_that_an_operator_gives_to_the_mesh_names_no_server(cluster: SecureCluster, tmp_path: Path) -> None:
     mesh = Authority(tmp_path, "mesh")
     settings = {"Provider": "consul", "Config": {"PrivateKey": mesh.export_key(), "RootCert": Path(mesh.file).read_text()}}
-    until(lambda: cluster.servers[0].http("PUT", "/v1/connect/ca/configuration", settings) or True, "the new root")
+    cluster.servers[0].http("PUT", "/v1/connect/ca/configuration", settings)
     forged, range_id = mesh.issue("forged", SERVER_NAME), cluster.wait_until_healthy(PREFIX)["ID"]
     tls = Tls(TlsOptions(ca_file=cluster.authority.file, cert_file=forged[0], key_file=forged[1], verify_outgoing=True))
 

@@ -37,7 +37,7 @@ def read_index(agent: Agent, path: str) -> int:
 
 def create_session(agent: Agent) -> str:
     """Return the ID of a new session, when the node of the agent is in the catalog."""
-    return str(until(lambda: agent.http("PUT", "/v1/session/create", {"LockDelay": "0s"}), "a session")["ID"])
+    return str(agent.http("PUT", "/v1/session/create", {"LockDelay": "0s"})["ID"])
 
 
 def test_keys_locks_and_transactions_work_at_every_agent(cluster: RangeCluster) -> None:

@@ -5,7 +5,7 @@ import re
 import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
@@ -43,9 +43,7 @@ TOO_SLOW = (
 )
 
 
-@pytest.fixture(scope="module")
-def limited(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlAgent]:
-    folder = tmp_path_factory.mktemp("limited")
+def run_limited(folder: Path) -> AbstractContextManager[SqlAgent]:
     authority = Authority(folder)
     certificate, key = authority.issue("limited", CERTIFICATE_NAME)
     settings = f"""-hcl=
@@ -57,9 +55,19 @@ def limited(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlAgent]:
     """
     (folder / "reloaded.hcl").touch()
     flags = ("-dev", ACLS, settings, f"-config-file={folder}/reloaded.hcl")
-    with run_sql_agent(
-        SqlAgent(folder, "limited", *flags, token=MANAGEMENT_TOKEN, authority=authority, port=free_port())
-    ) as agent:
+    return run_sql_agent(SqlAgent(folder, "limited", *flags, token=MANAGEMENT_TOKEN, authority=authority, port=free_port()))
+
+
+@pytest.fixture(scope="module")
+def limited(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlAgent]:
+    with run_limited(tmp_path_factory.mktemp("limited")) as agent:
+        yield agent
+
+
+@pytest.fixture
+def attacked(tmp_path: Path) -> Iterator[SqlAgent]:
+    """Yield an agent for one test that exhausts its memory, which the allocator keeps for some seconds."""
+    with run_limited(tmp_path) as agent:
         yield agent
 
 
@@ -176,25 +184,23 @@ def test_engine_of_a_token_starts_no_threads(limited: SqlAgent) -> None:
     assert child.num_threads() <= before + 3
 
 
-def test_hostile_statements_harm_neither_the_agent_nor_later_clients(limited: SqlAgent) -> None:
-    """This is the last test of the module: the allocator keeps the memory of these statements for some seconds."""
-
+def test_hostile_statements_harm_neither_the_agent_nor_later_clients(attacked: SqlAgent) -> None:
     def attack(statement: str) -> str | None:
         """Return the SQLSTATE, or None if the process has ended."""
-        until(lambda: can_connect(limited), "the process", 120)
+        until(lambda: can_connect(attacked), "the process", 120)
         with ThreadPoolExecutor() as threads:
-            running = threads.submit(limited.query, statement)
-            assert limited.http("PUT", "/v1/kv/alive", b"1", timeout=120) is True
+            running = threads.submit(attacked.query, statement)
+            assert attacked.http("PUT", "/v1/kv/alive", b"1", timeout=120) is True
             error = running.exception()
         assert isinstance(error, psycopg.Error), statement
         return error.sqlstate
 
-    with configured(limited, 'sql { statement_timeout = "200ms" }'):
+    with configured(attacked, 'sql { statement_timeout = "200ms" }'):
         assert [attack(statement) for statement in TOO_SLOW] == ["57014"] * len(TOO_SLOW)
     for statement in TOO_LARGE:
         # On a very busy machine, the timeout may come first.
         assert attack(statement) in ("53200", "54000", "57014", None), statement
-    until(lambda: can_query(limited), "the freed memory", 120)
-    status = Path(f"/proc/{limited.list_sql_processes()[-1]}/status").read_text()
+    until(lambda: can_query(attacked), "the freed memory", 120)
+    status = Path(f"/proc/{attacked.list_sql_processes()[-1]}/status").read_text()
     # The code of the libraries is in memory too.
     assert int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10 < MAX_MEMORY_MIB + 200

@@ -84,7 +84,7 @@ def test_client_agent_without_http_serves_with_an_issued_certificate(tmp_path: P
         acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ default = "{MANAGEMENT_TOKEN}" }} }}'
         agent = SqlAgent(tmp_path, "c", f"-retry-join={server.address}", "-retry-interval=1s", f"-hcl={settings} {acls}")
         body = {"NodeIdentities": [{"NodeName": "s", "Datacenter": "dc1"}]}
-        token = until(lambda: server.http("PUT", f"/v1/acl/token?token={MANAGEMENT_TOKEN}", body), "a token")
+        token = server.http("PUT", f"/v1/acl/token?token={MANAGEMENT_TOKEN}", body)
         try:
             agent.start()
             until(lambda: server.http("GET", f"/v1/catalog/node/c?token={MANAGEMENT_TOKEN}"), "the client agent", 120)

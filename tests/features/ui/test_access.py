@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 
 from .browser import Tab
 from .example import instance
@@ -19,7 +19,7 @@ _READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" 
 def protected(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     acl = f'acl {{ enabled = true  default_policy = "deny"  tokens {{ initial_management = "{_ROOT}" }} }}'
     with run_agent(tmp_path_factory.mktemp("acl"), "s1", "-dev", "-log-level=info", f"-hcl={acl}") as server:
-        until(lambda: server.http("PUT", f"/v1/catalog/register?token={_ROOT}", instance("payments")), "the first token")
+        server.http("PUT", f"/v1/catalog/register?token={_ROOT}", instance("payments"))
         yield server
 
 

@@ -1,6 +1,8 @@
 """Actions across agents, and the loss of the leader."""
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
@@ -11,12 +13,28 @@ from tests.cluster.agents import HTTP_PORT, Cluster, running
 from .browser import Tab
 
 
+def run_cluster(folder: Path, size: int, clients: int) -> AbstractContextManager[Cluster]:
+    flags = ["-ui", "-log-level=info", f"-encrypt={'A' * 43}="]
+    flags.append('-hcl=gossip_lan { probe_interval = "500ms"  probe_timeout = "400ms" }')
+    return running(Cluster(folder, size, clients=clients, flags=flags))
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # The browser competes for the processor, which must not cause elections.
-    flags = ["-ui", "-log-level=info", "-hcl=performance { raft_multiplier = 3 }", f"-encrypt={'A' * 43}="]
-    flags.append('-hcl=gossip_lan { probe_interval = "500ms"  probe_timeout = "400ms" }')
-    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, clients=1, flags=flags)) as started:
+    """Yield a server and a client, which tests must leave running."""
+    with run_cluster(tmp_path_factory.mktemp("cluster"), 1, 1) as started:
+        yield started
+
+
+@pytest.fixture
+def own_pair(tmp_path: Path) -> Iterator[Cluster]:
+    with run_cluster(tmp_path, 1, 1) as started:
+        yield started
+
+
+@pytest.fixture
+def own_servers(tmp_path: Path) -> Iterator[Cluster]:
+    with run_cluster(tmp_path, 3, 0) as started:
         yield started
 
 
@@ -48,26 +66,26 @@ def test_members_show_their_release(tab: Tab, cluster: Cluster) -> None:
 
 def test_gossip_keys_are_listed_without_their_secret(tab: Tab, cluster: Cluster) -> None:
     tab.open(cluster.servers[0], "dc1/overview/gossip-keys")
-    tab.expect_text("AAAA…dc1: on 4 of 4 members")
+    tab.expect_text("AAAA…dc1: on 2 of 2 members")
     assert "AAAAA" not in tab.page.content()
 
 
-def test_node_enters_maintenance_and_is_removed_after_failure(tab: Tab, cluster: Cluster) -> None:
-    tab.open(cluster.servers[0], "dc1/nodes/c1")
+def test_node_enters_maintenance_and_is_removed_after_failure(tab: Tab, own_pair: Cluster) -> None:
+    tab.open(own_pair.servers[0], "dc1/nodes/c1")
     expect(tab.sentence).to_have_text("c1 answers.")
     tab.press("m")
     tab.confirm("Start maintenance")
     expect(tab.sentence).to_have_text("c1 is in maintenance.")
-    cluster.clients[0].kill()
+    own_pair.clients[0].kill()
     expect(tab.sentence).to_contain_text("c1 stopped answering")
     tab.press("Delete")
     tab.confirm("Remove 1 node")
-    expect(tab.names).to_have_text(["s1", "s2", "s3"])
+    expect(tab.names).to_have_text(["s1"])
 
 
-def test_leadership_is_transferred_and_its_loss_explained(tab: Tab, cluster: Cluster) -> None:
+def test_leadership_is_transferred_and_its_loss_explained(tab: Tab, own_servers: Cluster) -> None:
     tab.expected_failures = ["500"]
-    old, (survivor, new) = cluster.leader(), cluster.followers()
+    old, (survivor, new) = own_servers.leader(), own_servers.followers()
     tab.open(survivor, "dc1/overview/server-status")
     expect(tab.sentence).to_have_text(f"{old.name} leads. One more server may fail without harm.")
     tab.activate("Make leader")

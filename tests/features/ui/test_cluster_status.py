@@ -21,7 +21,7 @@ _START = 1_700_000_000
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Return three servers in three zones, and a client agent. Only that serves the interface."""
     folder = tmp_path_factory.mktemp("zones")
-    settings = "-hcl=performance { raft_multiplier = 3 }  autopilot { cleanup_dead_servers = false }"
+    settings = "-hcl=autopilot { cleanup_dead_servers = false }"
     cluster = Cluster(folder, 3, clients=1, flags=[settings])
     authority = Authority(folder)
     for server, zone, days in zip(cluster.servers, ("a", "<b>", "__proto__"), (300.5, 300.5, 0.2), strict=True):
@@ -116,7 +116,7 @@ def test_servers_without_interface_report_samples_and_failed_one_is_named(cluste
         report = until(read_reports, "the reports")["s3"]
         assert (report["HasReplied"], report["Zone"], report["Samples"]) == (False, "__proto__", [])
     finally:
-        cluster.servers[2].start()
+        cluster.servers[2].start().ready()
 
 
 def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Agent) -> None:

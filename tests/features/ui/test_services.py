@@ -85,7 +85,7 @@ def test_node_with_control_characters_has_its_page(tab: Tab, agent: Agent) -> No
 
 
 def test_session_can_be_destroyed(tab: Tab, agent: Agent) -> None:
-    session = until(lambda: agent.http("PUT", "/v1/session/create", {"Name": "worker"}), "the node to be registered")
+    session = agent.http("PUT", "/v1/session/create", {"Name": "worker"})
     agent.put(f"lock?acquire={session['ID']}", b"")
     tab.open(agent, "dc1/overview/sessions")
     tab.activate("Destroy")
@@ -115,7 +115,6 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
 def test_long_list_shows_problems_and_totals_before_all_rows_arrive(tab: Tab, tmp_path: Path) -> None:
     tab.expected_failures = ["net::ERR_"]  # The agent stops before the tab is closed.
     with run_agent(tmp_path, "s1", "-dev") as server:
-        until(lambda: server.http("GET", "/v1/catalog/service/consul"), "the server to be registered")
         register(server, *(instance(f"web-{number:03}") for number in range(150)), instance("zoo", 1, "warning"))
         delayed: list[Route] = []
         tab.page.route(lambda url: "service-health" in url and url.endswith("stale="), lambda route: delayed.append(route))

@@ -26,7 +26,6 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(folder, "watching", "-dev", f"-config-dir={folder}")
     try:
         agent.start().ready()
-        until(lambda: put(agent, "kv/ready", b"") == 200, "the token to exist")
         yield agent
         assert "Traceback" not in agent.log()
     finally:

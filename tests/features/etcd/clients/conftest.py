@@ -10,12 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.agents import SHORT_TIMEOUTS
+
 from .servers import Server, run_discovery, run_etcd
 
 
-def run_servers(folder: Path) -> AbstractContextManager[list[Server]]:
+def run_servers(folder: Path, *flags: str) -> AbstractContextManager[list[Server]]:
+    """Run three servers. `flags` apply only to ours."""
     etcd = os.environ.get("REAL_ETCD")
-    return run_etcd(etcd, folder) if etcd else run_discovery(folder)
+    return run_etcd(etcd, folder) if etcd else run_discovery(folder, *flags)
 
 
 @pytest.fixture(scope="module")
@@ -28,5 +31,5 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Server]]:
 @pytest.fixture
 def own_servers(tmp_path: Path) -> Iterator[list[Server]]:
     """Start three servers that the test may kill."""
-    with run_servers(tmp_path) as started:
+    with run_servers(tmp_path, SHORT_TIMEOUTS) as started:
         yield started

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Cluster, fresh_address, running, until
+from tests.cluster.agents import Cluster, fresh_address, running, until
 from tests.features.etcd.helpers import ETCD_PORT, etcd_flag
 
 from .programs import run_in_background
@@ -51,8 +51,8 @@ def find_leader(servers: Sequence[Server]) -> Server:
 
 
 @contextlib.contextmanager
-def run_discovery(folder: Path) -> Iterator[list[Server]]:
-    with running(Cluster(folder, SIZE, flags=[SHORT_TIMEOUTS, "-log-level=info", etcd_flag()])) as cluster:
+def run_discovery(folder: Path, *flags: str) -> Iterator[list[Server]]:
+    with running(Cluster(folder, SIZE, flags=["-log-level=info", etcd_flag(), *flags])) as cluster:
         servers = [Server(agent.address, agent.process) for agent in cluster.servers if agent.process]
         for server in servers:
             server.wait_until_ready()

@@ -4,6 +4,7 @@ import json
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,12 +66,15 @@ def test_compaction_expires_old_versions(api: ApiServer) -> None:
     until(has_expired, "the API server to compact the history", 120)
 
 
-def test_watch_continues_after_the_leader_is_killed(api: ApiServer, servers: list[Server]) -> None:
-    path = api.create_namespace("failure")
-    with api.watch(path) as events:
-        leader = find_leader(servers)
-        leader.process.kill()
-        next(server for server in servers if server is not leader).wait_until_ready()
-        api.create(path, "a")
-        assert json.loads(events.readline())["type"] == "ADDED"
-    assert list_names(api.call("GET", path)) == ["a"]
+def test_watch_continues_after_the_leader_is_killed(own_servers: list[Server], tmp_path: Path) -> None:
+    (tmp_path / "kubernetes").mkdir()
+    api = ApiServer(tmp_path / "kubernetes")
+    with api.running(own_servers):
+        path = api.create_namespace("failure")
+        with api.watch(path) as events:
+            leader = find_leader(own_servers)
+            leader.process.kill()
+            next(server for server in own_servers if server is not leader).wait_until_ready()
+            api.create(path, "a")
+            assert json.loads(events.readline())["type"] == "ADDED"
+        assert list_names(api.call("GET", path)) == ["a"]

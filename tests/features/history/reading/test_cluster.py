@@ -38,7 +38,7 @@ def test_history_follows_permissions_and_needs_no_leader(tmp_path: Path) -> None
     second.flags += (HISTORY,)
     with running(cluster):
         policy = {"Name": "p", "Rules": 'node "s1" { policy = "read" }'}
-        policy_id = until(lambda: plain.http("PUT", f"/v1/acl/policy?token={ROOT}", policy), "the first token")["ID"]
+        policy_id = plain.http("PUT", f"/v1/acl/policy?token={ROOT}", policy)["ID"]
         token = plain.http("PUT", f"/v1/acl/token?token={ROOT}", {"Policies": [{"ID": policy_id}]})["SecretID"]
         for agent in cluster.agents:
             wait_for_nodes(agent, ROOT, {"s1", "s2", "s3", "c1"})

@@ -25,7 +25,6 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Host]]:
     cluster = Cluster(tmp_path_factory.mktemp("mesh"), 1, clients=1, flags=[f"-hcl={SETTINGS}"])
     with running(cluster), contextlib.ExitStack() as stack:
         hosts = [Host(agent, stack, ROOT) for agent in cluster.agents]
-        until(lambda: all(host.http("GET", "acl/token/self") for host in hosts), "the management token")
         yield hosts
 
 

@@ -26,7 +26,6 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
     with Mesh(Agent(tmp_path_factory.mktemp("xds"), "dev", "-dev", ACL)) as mesh:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
-        until(lambda: mesh.api("GET", "acl/token/self"), "the management token")
         mesh.add_service("web", Upstreams=[mesh.upstream("db", 1234), mesh.upstream("api", 1235)])
         mesh.add_service("db", Mode="transparent")
         mesh.api("PUT", "agent/service/register", {"Name": "exit", "Kind": "terminating-gateway", "Port": 8443})

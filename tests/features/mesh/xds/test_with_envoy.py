@@ -48,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def shared_mesh(cluster: Cluster) -> Iterator[Mesh]:
     with Mesh(cluster.clients[0]) as mesh:
-        until(lambda: mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "*", "Sources": ALLOW_ALL}), "the first write")
+        mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "*", "Sources": ALLOW_ALL})
         mesh.write("service-defaults", "api", Protocol="http")
         upstreams = [
             mesh.upstream("db", DB),
