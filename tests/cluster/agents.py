@@ -222,7 +222,7 @@ class Agent:
 
         1. All listeners are open. Connections to a child process wait until it has its settings.
         2. The agent knows a leader.
-        3. The management token among its flags works, and the leader has registered the node.
+        3. The management token of its configuration works, and the leader has registered the node.
         4. The agent has synced its node and its configured services, as far as the servers accept them.
 
         Steps 2 and 3 need plain HTTP, and with access control lists step 3 needs that token. Step 4 needs the level `info` and
@@ -242,19 +242,25 @@ class Agent:
         """Return the output since the last start."""
         return self.log_file.read_bytes()[self._log_bytes_at_start :].decode(errors="replace")
 
+    def _read_settings(self) -> str:
+        """Return the text of the configuration files and the flags."""
+        paths = [Path(word.partition("=")[2]) for word in self.command() if word.startswith(("-config-file=", "-config-dir="))]
+        files = [file for path in paths for file in (path, *path.glob("*.hcl"), *path.glob("*.json")) if file.is_file()]
+        return "\n".join([*(file.read_text(errors="replace") for file in files), *self.command()])
+
     def _serves_http(self) -> bool:
         return f"(HTTP: {HTTP_PORT}," in self._read_new_log()
 
     def _inspect(self, path: str) -> Any:
-        """Return the unfiltered reply to a GET request. None if the path is blocked, or needs a token that the flags lack."""
-        flags, datacenter = " ".join(self.command()), _search(r"Datacenter: '(.*?)'", self._read_new_log())
+        """Return the unfiltered reply to a GET request. None if the path is blocked, or needs a token that the agent lacks."""
+        settings, datacenter = self._read_settings(), _search(r"Datacenter: '(.*?)'", self._read_new_log())
         # Only the primary datacenter creates the token, and a test may not have started it.
-        is_primary = _search(r'(?:primary|acl)_datacenter = "(.*?)"', flags) in ("", datacenter)
-        token = _search(r'\b(?:initial_management|master) = "(.*?)"', flags) if is_primary else ""
+        is_primary = _search(r'(?:primary|acl)_datacenter"? ?[=:] ?"(.*?)"', settings) in ("", datacenter)
+        token = _search(r'\b(?:initial_management|master)"? ?[=:] ?"(.*?)"', settings) if is_primary else ""
         headers = {"X-Consul-Token": token} if token else {}
         request = urllib.request.Request(f"http://{self.address}:{HTTP_PORT}{path}", headers=headers)
         # Consul 1.8 lacks the header with the default policy.
-        if not token and ("acl {" in flags or self._read_default_policy() == "deny"):
+        if not token and ("acl {" in settings or self._read_default_policy() == "deny"):
             return None
         try:
             with urllib.request.urlopen(request, timeout=15) as response:
