@@ -14,7 +14,7 @@ from tests.cluster.agents import BackEnd
 from tests.cluster.virtual_time import ManualClock
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
-from tests.slowest_files import SlowestFiles
+from tests.slowest_files import LongestFirst, SlowestFiles
 from tests.steady_clock import use_steady_clock
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
@@ -82,6 +82,7 @@ def both_back_ends(back_end: BackEnd) -> Iterator[None]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
     parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
+    parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
 
 
@@ -106,5 +107,7 @@ def pytest_configure(config: pytest.Config) -> None:
         isolate_process()
     if not is_worker and config.getoption("only_listed_skips"):
         config.pluginmanager.register(SkipCheck())
+    if config.getoption("longest_first"):
+        config.pluginmanager.register(LongestFirst())
     if not is_worker and (count := config.getoption("slowest_files")):
         config.pluginmanager.register(SlowestFiles(count))

@@ -1,8 +1,43 @@
-"""Report of the test files that take longest. Each file runs in one process, so these decide how long a run takes."""
+"""The test files that take longest. Each file runs in one process, so these decide how long a run takes."""
 
 from collections import defaultdict
+from typing import Any, Final
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
+
+_BROWSER_TESTS: Final = "tests/features/ui/"
+_FIRST: Final = (
+    _BROWSER_TESTS,
+    "tests/release/test_release.py",
+    "tests/docs/",
+    "tests/features/etcd/kubernetes/",
+    "tests/features/etcd/clients/",
+    "tests/features/etcd/faults/",
+    "tests/cluster/test_nemesis.py",
+    "tests/clients/test_generated_requests.py",
+    "tests/programs/",
+    "tests/features/ranges/",
+    "tests/simulation/",
+)
+"""Paths with the longest files. If they started late, the other processes would have no work at the end."""
+
+
+class _Scheduling(LoadFileScheduling):
+    def _split_scope(self, nodeid: str) -> str:
+        # Each process that gets one of these files starts a browser, and agents with the example data.
+        return _BROWSER_TESTS if nodeid.startswith(_BROWSER_TESTS) else super()._split_scope(nodeid)
+
+
+class LongestFirst:
+    """Plugin that starts the longest files of a parallel run first, and runs all tests with a browser in one process."""
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        items.sort(key=lambda item: next((rank for rank, path in enumerate(_FIRST) if item.nodeid.startswith(path)), len(_FIRST)))
+
+    def pytest_xdist_make_scheduler(self, config: pytest.Config, log: Any) -> LoadFileScheduling:
+        return _Scheduling(config, log)
 
 
 class SlowestFiles:

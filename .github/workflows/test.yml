@@ -33,7 +33,7 @@ jobs:
 
   all:
     runs-on: ubuntu-latest
-    timeout-minutes: 70
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:

@@ -1,11 +1,15 @@
-"""The tests of the official Go client, unchanged, against our agent. `go_client/go.mod` selects their version."""
+"""The official Go client against our agent: one short case, and its own tests. `go_client/go.mod` selects the version."""
 
+import subprocess
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from .go_suite import GoSuite, has_suitable_go
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.namespaces import package_registries
+
+from .go_suite import MODULE, GoSuite, has_suitable_go
 
 NO_CERTIFICATES = "reads certificates from a folder that the Go module does not contain"
 NO_PEERING = "cluster peering is not implemented"
@@ -28,9 +32,21 @@ EXPECTED_FAILURES = {
 """Reason of each expected failure, by package and test. `goclient` has our own tests."""
 
 
-# These are the tests of Consul's own Go client, so only a Go compiler can run them. `scripts/test` must pass with Python alone.
-@pytest.mark.timeout(1200)
-@pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires")
+# Only a Go compiler can run these tests. `scripts/test` must pass with Python alone.
+pytestmark = [
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires"),
+]
+
+
+def test_go_client_registers_discovers_and_locks(agent: Agent, tmp_path: Path) -> None:
+    with package_registries():
+        subprocess.run(["go", "build", "-o", tmp_path / "short", "./short"], cwd=MODULE, check=True)
+    output = subprocess.check_output([tmp_path / "short", f"{agent.address}:{HTTP_PORT}"], text=True)
+    assert output == "web on dev, port 8080\nlocked: true\nlocked: false\n"
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("package", EXPECTED_FAILURES)
 def test_go_tests_pass_except_the_listed_ones(package: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with capsys.disabled():

@@ -1,10 +1,12 @@
-"""py-consul's own integration tests, unchanged, against our agent."""
+"""py-consul against our agent: one short case, and its own integration tests, unchanged."""
 
 import subprocess
 from pathlib import Path
 
+import consul
 import pytest
 
+from tests.cluster.agents import Agent, until
 from tests.namespaces import package_registries
 
 SUITE = Path(__file__).parents[2] / "scripts/py-consul-suite"
@@ -13,6 +15,20 @@ EXIT_CODE_UNAVAILABLE = 77
 TIMEOUT_SECONDS = 1200.0
 
 
+def test_py_consul_registers_discovers_and_locks(agent: Agent) -> None:
+    with consul.Consul(agent.address) as client:
+        assert client.agent.service.register("web", port=8080, tags=["v1"])
+        (instance,) = until(lambda: client.health.service("web", passing=True, tag="v1")[1], "the service")
+        assert instance["Service"]["Port"] == 8080
+        holder, other = client.session.create(), client.session.create()
+        assert [client.kv.put("lock", session, acquire=session) for session in (holder, other)] == [True, False]
+        index, entry = client.kv.get("lock")
+        assert (entry["Value"], entry["Session"]) == (holder.encode(), holder)
+        assert client.session.destroy(holder)
+        assert "Session" not in client.kv.get("lock", index=index)[1]
+
+
+@pytest.mark.long
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
 def test_py_consul_suite_passes() -> None:
     with package_registries():

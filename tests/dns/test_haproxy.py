@@ -120,7 +120,7 @@ def wait_for_instances(agent: Agent) -> None:
 
 
 @pytest.mark.skipif(shutil.which("haproxy", path="/usr/sbin:/usr/bin:/sbin:/bin") is None, reason="haproxy is not installed")
-@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("signal_number", [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL])
 def test_haproxy_requests_succeed_while_agents_restart(tmp_path: Path, signal_number: signal.Signals) -> None:
     with running(Cluster(tmp_path, 3, clients=3)) as cluster, ExitStack() as stack:
         for client in cluster.clients:

@@ -9,7 +9,7 @@ from discovery.gossip.timing import LAN, LOCAL, Timing
 from .measurements import PLAIN_SWIM, measure_crash, measure_pause, measure_slow_members, measure_traffic
 from .simulated_pool import Peer, SimulatedPool, have_converged
 
-SEEDS = range(3)
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))]
 
 
 def names(peers: list[Peer]) -> set[str]:
@@ -218,7 +218,7 @@ def test_coordinates_converge() -> None:
     assert 0.001 < distance < 0.02
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 8))])
 def test_simultaneous_crashes_are_detected_within_ten_seconds(seed: int) -> None:
     assert measure_crash(seed, 30, victims=5).known_by_all <= 10.0
 

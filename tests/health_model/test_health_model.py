@@ -408,10 +408,11 @@ class HealthMachine(RuleBasedStateMachine):
 
 
 @pytest.mark.timeout(600 + 10 * EXAMPLES)
-def test_lookups_return_exactly_the_healthy_instances() -> None:
+@pytest.mark.parametrize("examples", [max(1, EXAMPLES // 3), pytest.param(EXAMPLES, marks=pytest.mark.long)])
+def test_lookups_return_exactly_the_healthy_instances(examples: int) -> None:
     assert set(ALL_FEATURES.split(",")) >= FEATURES, f"HEALTH_MODEL_FEATURES must be a part of {ALL_FEATURES}"
     limits = settings(
-        max_examples=EXAMPLES,
+        max_examples=examples,
         phases=[Phase.generate, Phase.shrink],
         stateful_step_count=STEPS,
         suppress_health_check=list(HealthCheck),

@@ -9,6 +9,8 @@ import ssl
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
+
 from ..cluster.agents import Agent, until
 from ..local.checks import odd_cases as odd
 from ..local.checks.odd_cases import BODY, ORIGIN, Case, Reply, Target, run_target
@@ -174,6 +176,7 @@ def describe(outcome: Outcome, other: Outcome) -> str:
     return f"{outcome.status}, only here: {[line[:100] for line in lines - other_lines]}, output: {outcome.output[-150:]!r}"
 
 
+@pytest.mark.long
 async def test_checks_send_and_decide_as_in_consul(tmp_path: Path) -> None:
     cases = create_cases(tmp_path)
     flags = ("-dev", "-log-level=error")

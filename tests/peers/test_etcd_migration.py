@@ -338,6 +338,7 @@ def test_checks_change_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> N
     assert "alarm NOSPACE" in output
 
 
+@pytest.mark.long
 def test_single_member_is_undone_then_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     (member,) = cluster.start_members(1)
@@ -385,6 +386,7 @@ def test_single_member_is_undone_then_loses_nothing(tmp_path: Path, stack: conte
     require_writes(cluster, revisions, member)
 
 
+@pytest.mark.long
 def test_server_with_addresses_of_its_own_serves_only_after_the_stop(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     cluster.start_members(1)
@@ -401,6 +403,7 @@ def test_server_with_addresses_of_its_own_serves_only_after_the_stop(tmp_path: P
     assert "just before etcd's stop may be LOST" in runs[0].log()
 
 
+@pytest.mark.long
 def test_changes_that_only_other_members_have_stored_undo_the_migration(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     members = cluster.start_members(3)

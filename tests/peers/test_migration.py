@@ -139,6 +139,7 @@ def undo_before_last_step(folder: Path, consul: ConsulCluster, stack: contextlib
     until(lambda: stopped[0].http("GET", "/v1/operator/autopilot/health")["FailureTolerance"] == 1, "three voters", 60)
 
 
+@pytest.mark.long
 def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     consul = ConsulCluster(tmp_path, stack)
     check_refusal(tmp_path / "refused", consul)

@@ -208,6 +208,7 @@ async def test_leader_reuses_renews_and_repairs_the_mounts(tmp_path: Path, vault
 
 
 @needs("consul")
+@pytest.mark.long
 def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict[str, Any]) -> None:
     file = tmp_path / "connect.json"
     file.write_text(json.dumps({"connect": {"enabled": True, "ca_provider": "vault", "ca_config": config}}))
@@ -227,6 +228,7 @@ def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict
 
 
 @needs("consul")
+@pytest.mark.long
 def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path, vault: Vault, config: dict[str, Any]) -> None:
     file = tmp_path / "connect.json"
     flags = ["-server", "-bootstrap", RAFT, f"-config-file={file}"]
@@ -261,6 +263,7 @@ def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path,
         assert server.http("GET", "/v1/agent/self")["DebugConfig"]["EnableCentralServiceConfig"] is False
 
 
+@pytest.mark.long
 def test_secondary_datacenter_works_with_vault_on_either_side(tmp_path: Path, config: dict[str, Any]) -> None:
     primary, secondary = create_servers(tmp_path)
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Simulation of a few hundred clusters. `scripts/simulate` runs more of them, and repeats single ones."""
+"""Simulation of 100 clusters, and of 500 in the long tests. `scripts/simulate` runs more of them, and repeats single ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from .cluster import SimulatedCluster, SimulationFailed
 # The seeds need up to four minutes of processor time on a slow machine.
 pytestmark = pytest.mark.timeout(900)
 
-SEEDS = 500
 STEPS = 4000
 
 REQUIRED_EVENTS = (
@@ -67,12 +66,12 @@ REQUIRED_EVENTS = (
 Run = tuple[int, str, Counter[str]]
 
 
-@pytest.fixture(scope="module")
-def runs() -> list[Run]:
+@pytest.fixture(scope="module", params=[100, pytest.param(500, marks=pytest.mark.long)])
+def runs(request: pytest.FixtureRequest) -> list[Run]:
     """Return the seed, the failure report (empty on success) and the event counters of each run."""
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(min(2, os.cpu_count() or 1), mp_context=context) as pool:
-        return list(pool.map(partial(simulate, STEPS), range(SEEDS), chunksize=10))
+        return list(pool.map(partial(simulate, STEPS), range(request.param), chunksize=10))
 
 
 def test_simulated_clusters_violate_no_invariant(runs: list[Run]) -> None:
@@ -89,7 +88,7 @@ def test_simulated_clusters_cover_all_required_events(runs: list[Run]) -> None:
 
 def test_almost_every_history_is_decided(runs: list[Run]) -> None:
     """A history too tangled to judge is no evidence."""
-    assert sum(events["undecided histories"] for _, _, events in runs) <= SEEDS // 50
+    assert sum(events["undecided histories"] for _, _, events in runs) <= len(runs) // 50
 
 
 def test_seed_repeats_the_same_run_in_any_process() -> None:

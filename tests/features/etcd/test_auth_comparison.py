@@ -72,6 +72,7 @@ def run_line(address: str, line: str) -> str:
     return result.stdout + re.sub(r"(?m)^\{.*\n", "", result.stderr)
 
 
+@pytest.mark.long
 def test_etcdctl_prints_the_same_as_with_etcd(addresses: tuple[str, str]) -> None:
     ours, theirs = ([(line, run_line(address, line)) for line in SCRIPT.strip().splitlines()] for address in addresses)
     assert ours == theirs

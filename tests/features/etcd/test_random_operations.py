@@ -1,18 +1,18 @@
 """Random operations give the same responses and events here and on etcd, with revisions counted from the first write."""
 
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import grpc
+import pytest
 from msgspec.structs import asdict
 
 from discovery.features.etcd.state import operations as o
-from tests.cluster.agents import Agent
 from tests.features.etcd.state.helpers import RandomOperations
 
-from .helpers import Client
+from .helpers import Client, run_etcd_agent, run_real_etcd
 
-_OPERATIONS = 2000
 _REQUESTS: dict[type, str] = {
     o.Put: "request_put",
     o.Range: "request_range",
@@ -75,10 +75,16 @@ class Server:
         return {field.name: self._describe(each, field.name) for field, each in value.ListFields() if field.name not in ignored}
 
 
-def test_responses_and_events_equal_those_of_etcd(agent: Agent, client: Client, real_etcd: str) -> None:
-    with Client(real_etcd) as real_client:
+@pytest.mark.parametrize("operations", [500, pytest.param(2000, marks=pytest.mark.long)])
+def test_responses_and_events_equal_those_of_etcd(operations: int, tmp_path: Path) -> None:
+    with (
+        run_etcd_agent(tmp_path) as agent,
+        run_real_etcd(tmp_path) as real_etcd,
+        Client(agent.address) as client,
+        Client(real_etcd) as real_client,
+    ):
         ours, real = Server(client), Server(real_client)
-        for seed in range(_OPERATIONS):
+        for seed in range(operations):
             if seed % 20 == 0:
                 agent.put("a", b"takes no revision")
             operation = ours.choose(seed)

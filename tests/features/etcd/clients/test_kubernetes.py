@@ -51,6 +51,7 @@ def test_pages_of_a_list_show_one_revision(api: ApiServer) -> None:
     assert list_names(api.call("GET", path)) == ["a", "b"]
 
 
+@pytest.mark.long
 def test_compaction_expires_old_versions(api: ApiServer) -> None:
     path = api.create_namespace("compaction")
     version = api.create(path, "a")["metadata"]["resourceVersion"]
@@ -66,6 +67,7 @@ def test_compaction_expires_old_versions(api: ApiServer) -> None:
     until(has_expired, "the API server to compact the history", 120)
 
 
+@pytest.mark.long
 def test_watch_continues_after_the_leader_is_killed(own_servers: list[Server], tmp_path: Path) -> None:
     (tmp_path / "kubernetes").mkdir()
     api = ApiServer(tmp_path / "kubernetes")

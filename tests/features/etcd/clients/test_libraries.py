@@ -50,7 +50,6 @@ def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
             run(*command, folder=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")
 def test_npm_client_passes_its_scenarios(follower: Server, tmp_path: Path) -> None:
     folder = shutil.copytree(Path(__file__).parent / "npm_etcd3", tmp_path / "scenarios")
