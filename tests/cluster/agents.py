@@ -145,7 +145,7 @@ class Agent:
             *(f"-client={self.address}", f"-data-dir={self.data_dir}", *self.flags),
         ]
 
-    def start(self) -> "Agent":
+    def start(self) -> Self:
         self._log_bytes_at_start = self.log_file.stat().st_size if self.log_file.exists() else 0
         self.process = _back_end.start(self)
         return self
@@ -217,7 +217,7 @@ class Agent:
         """Return the address of the leader that this agent knows. Empty if it knows none."""
         return str(self.http("GET", "/v1/status/leader")).rsplit(":", 1)[0]
 
-    def ready(self) -> "Agent":
+    def ready(self) -> Self:
         """Wait until a test can use the agent. This is the only definition of that, for all programs and back ends.
 
         1. All listeners are open. Connections to a child process wait until it has its settings.
