@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from discovery.__main__ import main
+from tests.cluster.agents import current_back_end
 
 PROGRAM = (sys.executable, "-m", "discovery")
 TIMEOUT_SECONDS = 30.0
@@ -60,17 +61,27 @@ def run(
     variables: Mapping[str, str] | None = None,
     folder: Path | None = None,
 ) -> Result:
+    """Run a command as a process. While the agents use virtual time, run it in this process."""
+    if current_back_end().is_virtual:
+        return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, folder=folder)
     process = start(*arguments, address=address, variables=variables, folder=folder)
     out, err = process.communicate(stdin, TIMEOUT_SECONDS)
     return Result(process.returncode, out, PROGRESS_LINE.sub("", err))
 
 
-def run_in_process(*arguments: str, address: str, variables: Mapping[str, str], folder: Path | None = None) -> Result:
+def run_in_process(
+    *arguments: str,
+    address: str = "",
+    stdin: str = "",
+    variables: Mapping[str, str] | None = None,
+    folder: Path | None = None,
+) -> Result:
     """Run a command in this process, which is much faster if a test needs many."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
     with (
         patch.dict(os.environ, environment(address, variables), clear=True),
         contextlib.chdir(folder or "."),
+        patch.object(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin.encode()), encoding="utf-8")),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):

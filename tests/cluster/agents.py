@@ -16,6 +16,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -38,6 +39,8 @@ _numbers = itertools.count(1)
 class BackEnd:
     """Real processes and the real clock. `virtual_agents.py` has the other back end."""
 
+    is_virtual = False
+
     def start(self, agent: "Agent") -> subprocess.Popen[bytes]:
         with agent.log_file.open("ab") as log:
             return subprocess.Popen([*agent.prefix, *agent.command()], stdout=log, stderr=log)
@@ -56,6 +59,9 @@ class BackEnd:
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
+    def create_executor(self, workers: int) -> Executor:
+        return ThreadPoolExecutor(workers)
+
     def send_dns(self, question: DNSRecord, address: str, *, tcp: bool, timeout: float) -> bytes:
         response: bytes = question.send(address, DNS_PORT, tcp=tcp, timeout=timeout)
         return response
@@ -73,6 +79,19 @@ def use_back_end(back_end: BackEnd) -> Iterator[None]:
         yield
     finally:
         _back_end = previous
+
+
+def current_back_end() -> BackEnd:
+    return _back_end
+
+
+def background(workers: int = 32) -> Executor:
+    """Return a replacement for `ThreadPoolExecutor` that works on both back ends.
+
+    In virtual time, a function runs until it waits for a socket, `until`, `BackEnd.sleep` or the `result` of a future.
+    It must not wait in another way, such as with `threading.Event` or `concurrent.futures.wait`.
+    """
+    return _back_end.create_executor(workers)
 
 
 def fresh_address() -> str:

@@ -4,18 +4,21 @@ import logging
 import os
 import re
 import socket
+import ssl
 import subprocess
 import sys
 import threading
+import urllib.request
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
 from discovery.tasks import runtime
+from tests.cli.programs import run
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, run_agent, running, time_of_day, until
+from .agents import Agent, Cluster, background, run_agent, running, time_of_day, until
 from .virtual_agents import run_virtual_agents
 from .virtual_time import START_TIME
 
@@ -95,6 +98,50 @@ def test_agents_use_tls_between_each_other(tmp_path: Path) -> None:
         cluster.leader().kill()
         cluster.leader()
         until(lambda: cluster.clients[0].put("key", b"1"), "a write through the client")
+
+
+def test_https_works_with_a_client_certificate(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    certificate, key = authority.issue("https", "server.dc1.consul")
+    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" verify_incoming = true'
+    context = ssl.create_default_context(cafile=authority.file)
+    context.check_hostname = False
+    with (
+        run_virtual_agents(0),
+        run_agent(tmp_path, "a", "-dev", f"-hcl=ports {{ https = 8501 }} tls {{ https {{ {files} }} }}") as agent,
+    ):
+        url, value = f"https://{agent.address}:8501/v1/kv/a?raw", os.urandom(500_000)
+        with pytest.raises(OSError, match=r"(?i)certificate|closed|reset|EOF|pipe"):
+            urllib.request.urlopen(url, context=context)
+        context.load_cert_chain(certificate, key)
+        urllib.request.urlopen(urllib.request.Request(url, value, method="PUT"), context=context).close()
+        with urllib.request.urlopen(url, context=context) as response:
+            assert response.read() == value
+        with pytest.raises(TimeoutError):
+            urllib.request.urlopen(f"{url}&index=1000", context=context, timeout=20)
+
+
+def test_background_requests_wait_while_the_test_continues(tmp_path: Path) -> None:
+    with run_virtual_agents(0), run_agent(tmp_path, "a", "-dev") as agent, background(2) as pool:
+        agent.put("a", b"old")
+        index = agent.exchange("GET", "/v1/kv/a")[1]["X-Consul-Index"]
+        waiting = pool.submit(agent.get, "a", f"&index={index}")
+        impatient = pool.submit(agent.http, "GET", f"/v1/kv/a?index={index}", timeout=3)
+        queued = pool.submit(agent.get, "a")
+        with pytest.raises(TimeoutError):
+            queued.result(2)
+        assert isinstance(impatient.exception(), TimeoutError)
+        assert (queued.result(), waiting.done()) == (b"old", False)
+        agent.put("a", b"new")
+        assert waiting.result() == b"new"
+
+
+def test_commands_have_input_output_and_exit_status(tmp_path: Path) -> None:
+    with run_virtual_agents(0), run_agent(tmp_path, "a", "-dev", "-log-level=debug") as agent:
+        address = f"{agent.address}:8500"
+        assert run("kv", "put", "a", "-", address=address, stdin="text").code == 0
+        assert run("kv", "get", "a", address=address) == (0, "text\n", "")
+        assert run("kv", "get", "b", address=address) == (1, "", "Error! No key exists at: b\n")
 
 
 def read_globals() -> list[object]:

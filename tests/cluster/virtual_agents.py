@@ -13,11 +13,15 @@ import resource
 import select
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
 from unittest import mock
@@ -36,7 +40,7 @@ from discovery.model.redaction import Redactor
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
-from .agents import DNS_PORT, Agent, BackEnd, use_back_end
+from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
 from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
 _ROUND_SECONDS: Final = 0.0001
@@ -148,34 +152,151 @@ class _VirtualProcess:
         await self.loop.shutdown_asyncgens()
 
 
+def _wait_for_socket(connection: socket.socket, event: int) -> None:
+    """Run the agents until the socket is ready. Raises `TimeoutError` after its timeout, in virtual seconds."""
+    poll, timeout = select.poll(), connection.gettimeout()
+    poll.register(connection, event)
+    if not cast(VirtualBackEnd, current_back_end()).run_until(lambda: bool(poll.poll(0)), timeout):
+        raise TimeoutError("timed out") if timeout else BlockingIOError()
+
+
 class _WaitingSocket(socket.socket):
-    """Blocking socket of the test. The agents run while it waits, and its timeout is in virtual seconds."""
-
-    back_end: "VirtualBackEnd"
-
-    def _wait(self, event: int) -> None:
-        poll, timeout = select.poll(), self.gettimeout()
-        poll.register(self, event)
-        if not self.back_end.run_until(lambda: bool(poll.poll(0)), math.inf if timeout is None else timeout):
-            raise TimeoutError("timed out")
+    """Blocking socket of the test. The agents run while it waits."""
 
     def recv(self, *arguments: Any) -> bytes:
-        self._wait(select.POLLIN)
+        _wait_for_socket(self, select.POLLIN)
         return super().recv(*arguments)
 
     def recv_into(self, *arguments: Any, **keywords: Any) -> int:
-        self._wait(select.POLLIN)
+        _wait_for_socket(self, select.POLLIN)
         return super().recv_into(*arguments, **keywords)
 
     def sendall(self, data: Any, flags: int = 0) -> None:
         rest = memoryview(data)
         while rest:
-            self._wait(select.POLLOUT)
+            _wait_for_socket(self, select.POLLOUT)
             rest = rest[self.send(rest, flags | socket.MSG_DONTWAIT) :]
+
+
+def _with_waiting(operation: Callable[..., Any]) -> Any:
+    """Return a method of `ssl.SSLSocket` that runs the agents instead of blocking."""
+
+    def call(connection: ssl.SSLSocket, *arguments: Any, **keywords: Any) -> Any:
+        timeout = connection.gettimeout()
+        while True:
+            connection.setblocking(False)
+            try:
+                return operation(connection, *arguments, **keywords)
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                event = select.POLLIN if isinstance(error, ssl.SSLWantReadError) else select.POLLOUT
+            finally:
+                connection.settimeout(timeout)
+            _wait_for_socket(connection, event)
+
+    return call
+
+
+class _WaitingTlsSocket(ssl.SSLSocket):
+    """`_WaitingSocket` with TLS. The other methods that block call these ones."""
+
+    do_handshake = _with_waiting(ssl.SSLSocket.do_handshake)
+    read = _with_waiting(ssl.SSLSocket.read)
+    send = _with_waiting(ssl.SSLSocket.send)
+    unwrap = _with_waiting(ssl.SSLSocket.unwrap)
+
+    @classmethod
+    def _create(cls, sock: socket.socket, **keywords: Any) -> Any:
+        # A server of the test, in a thread of its own, needs an ordinary socket.
+        return vars(ssl.SSLSocket)["_create"].__func__(
+            cls if isinstance(sock, _WaitingSocket) else ssl.SSLSocket, sock, **keywords
+        )
+
+
+class _Worker(threading.Thread):
+    """Thread that runs only while the thread of the test waits in `resume`, so that the order of all steps is repeatable."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        super().__init__(daemon=True)
+        self._work = work
+        self._globals = _Globals.read()
+        self._may_run, self._has_stopped = threading.Semaphore(0), threading.Semaphore(0)
+        self.is_ready: Callable[[], bool] = lambda: True
+        self.deadline = math.inf
+        self.has_ended = False
+        self.start()
+
+    def run(self) -> None:
+        self._may_run.acquire()
+        try:
+            self._work()
+        finally:
+            self.has_ended = True
+            self._has_stopped.release()
+
+    def resume(self) -> None:
+        self._globals.install()
+        self._may_run.release()
+        self._has_stopped.acquire()
+        self._globals = _Globals.read()
+
+    def suspend(self, is_ready: Callable[[], bool], deadline: float) -> bool:
+        self.is_ready, self.deadline = is_ready, deadline
+        self._has_stopped.release()
+        self._may_run.acquire()
+        return is_ready()
+
+
+class _WaitingFuture(Future[Any]):
+    def __init__(self, back_end: "VirtualBackEnd") -> None:
+        super().__init__()
+        self._back_end = back_end
+
+    def result(self, timeout: float | None = None) -> Any:
+        self._back_end.run_until(self.done, timeout)
+        return super().result(0)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self._back_end.run_until(self.done, timeout)
+        return super().exception(0)
+
+
+class _VirtualExecutor(Executor):
+    def __init__(self, back_end: "VirtualBackEnd", workers: int) -> None:
+        self._back_end = back_end
+        self._limit, self._running = workers, 0
+        self._jobs: deque[tuple[Future[Any], Callable[[], object]]] = deque()
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
+        future = _WaitingFuture(self._back_end)
+        self._jobs.append((future, partial(function, *arguments, **keywords)))
+        if self._running < self._limit:
+            self._running += 1
+            self._back_end.workers.append(_Worker(self._run_jobs))
+            # The request of the function then precedes the next request of the caller.
+            self._back_end.sleep(_ROUND_SECONDS)
+        return future
+
+    def _run_jobs(self) -> None:
+        while self._jobs:
+            future, job = self._jobs.popleft()
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(job())
+                except BaseException as error:
+                    future.set_exception(error)
+        self._running -= 1
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        for future, _ in self._jobs if cancel_futures else ():
+            future.cancel()
+        if wait:
+            self._back_end.run_until(lambda: not self._running, None)
 
 
 class VirtualBackEnd(BackEnd):
     """Agents on one virtual clock. Create it with `run_virtual_agents`."""
+
+    is_virtual = True
 
     def __init__(self, seed: int, network: str) -> None:
         self._seed = seed
@@ -183,6 +304,7 @@ class VirtualBackEnd(BackEnd):
         self._thread = threading.get_ident()
         self.processes: list[_VirtualProcess] = []
         self._is_in_test = False
+        self.workers: list[_Worker] = []
         self._shared_addresses = self._list_addresses(128)
         rng, virtual = random.Random(), VirtualClock(self.now)
         clock = SimpleNamespace(**vars(time) | {"time": virtual.time, "time_ns": virtual.time_ns})
@@ -227,21 +349,38 @@ class VirtualBackEnd(BackEnd):
     def sleep(self, seconds: float) -> None:
         self.run_until(lambda: False, seconds)
 
-    def run_until(self, is_done: Callable[[], bool], timeout: float) -> bool:
+    def create_executor(self, workers: int) -> Executor:
+        return _VirtualExecutor(self, workers)
+
+    def run_until(self, is_done: Callable[[], bool], timeout: float | None) -> bool:
         """Run the agents until `is_done` returns true. Return False if `timeout` virtual seconds pass before."""
-        assert threading.get_ident() == self._thread, "a test with threads needs real processes"
-        deadline = self._now + timeout
+        deadline = math.inf if timeout is None else self._now + timeout
+        if isinstance(thread := threading.current_thread(), _Worker):
+            return is_done() or thread.suspend(is_done, deadline)
+        assert thread.ident == self._thread, "use `background` instead of a thread, or real processes"
         with _restoring_globals():
             while not is_done():
                 if self._now >= deadline:
                     return False
-                if busy := [process for process in self.processes if process.loop.has_work(self._now)]:
-                    for process in busy:
-                        process.take_turn()
+                if self._run_round():
                     self._now += _ROUND_SECONDS
                 else:
-                    self._now = min([deadline, *(process.loop.due for process in self.processes)])
+                    timers = [*(each.loop.due for each in self.processes), *(each.deadline for each in self.workers)]
+                    self._now = min([deadline, *timers])
+                    assert self._now < math.inf, "the test waits without a timeout, and nothing runs"
         return True
+
+    def _run_round(self) -> bool:
+        """Give a turn to each worker and each agent that has work. Return whether there was one."""
+        ready = [worker for worker in self.workers if worker.deadline <= self._now or worker.is_ready()]
+        for worker in ready:
+            worker.resume()
+            if worker.has_ended:
+                self.workers.remove(worker)
+        busy = [process for process in self.processes if process.loop.has_work(self._now)]
+        for process in busy:
+            process.take_turn()
+        return bool(ready or busy)
 
     def connect(
         self, address: tuple[str, int], timeout: object = None, source_address: Any = None, *, kind: int = socket.SOCK_STREAM
@@ -249,7 +388,6 @@ class VirtualBackEnd(BackEnd):
         """Return a socket like `socket.create_connection`. The kernel completes the connection without the agent."""
         with contextlib.ExitStack() as stack:
             connection = stack.enter_context(_WaitingSocket(socket.AF_INET, kind))
-            connection.back_end = self
             connection.settimeout(timeout if isinstance(timeout, int | float) else None)
             if source_address:
                 connection.bind(source_address)
@@ -286,6 +424,7 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         # Each agent raises this limit.
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
+        stack.enter_context(mock.patch.object(ssl.SSLContext, "sslsocket_class", _WaitingTlsSocket))
         stack.enter_context(use_back_end(back_end))
         try:
             yield back_end
