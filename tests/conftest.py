@@ -1,16 +1,16 @@
 """Settings of the process that all tests run in."""
 
-import os
+import shlex
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 from discovery.tasks.runtime import Runtime, use_runtime
-from tests.cluster.agents import BackEnd
+from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_time import ManualClock
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
@@ -55,7 +55,7 @@ def manual_clock() -> Iterator[ManualClock]:
 
 def _list_back_ends() -> list[object]:
     """Return the seeds of the virtual back end, and None for real processes. A failing test has its seed in its name."""
-    seeds = [pytest.param(int(seed), id=f"seed{seed}") for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
+    seeds = [pytest.param(seed, id=f"seed{seed}") for seed in SEEDS]
     return [*seeds, pytest.param(None, id="processes", marks=pytest.mark.long)]
 
 
@@ -77,6 +77,19 @@ def both_back_ends(back_end: BackEnd) -> Iterator[None]:
     """Use `back_end`, and let each test begin with the seed. A file names this fixture in its `pytestmark`."""
     with back_end.isolate_test():
         yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the seed and a command to the report of a test that has failed in virtual time."""
+    report = yield
+    seed = item.callspec.params.get("back_end") if hasattr(item, "callspec") else None
+    if report.failed and seed is not None:
+        command = f"CLUSTER_SEEDS={seed} pytest"
+        text = f"Repeat the test: {command} {shlex.quote(item.nodeid)}\n"
+        text += f"If it shares agents with earlier tests: {command} {item.nodeid.partition('::')[0]} -k seed{seed}"
+        report.sections.append((f"seed {seed}", text))
+    return report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -34,6 +34,8 @@ SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 1 }"
 
 T = TypeVar("T")
 _numbers = itertools.count(1)
+SEEDS = [int(seed) for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
+"""Seeds of the virtual back end."""
 
 
 class BackEnd:

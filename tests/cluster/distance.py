@@ -8,11 +8,11 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from .agents import SERF_PORT, SERVER_PORT, Agent, Cluster, fresh_address
+from .agents import SERF_PORT, SERVER_PORT, Agent, fresh_address
 
 
 class DelayingProxy:
@@ -131,12 +131,3 @@ class DelayingProxy:
         await asyncio.sleep(self.round_trip / 2)
         for packets in self._packet_sockets.values():
             packets.close()
-
-
-@contextlib.contextmanager
-def in_zones(cluster: Cluster, zones: Sequence[int], round_trip: float) -> Iterator[DelayingProxy]:
-    """Place the agents of a cluster that has not started in `zones`, servers first. `round_trip` is in seconds."""
-    with contextlib.closing(DelayingProxy(round_trip)) as proxy:
-        for agent, zone in zip(cluster.agents, zones, strict=True):
-            proxy.add(agent, zone)
-        yield proxy

@@ -7,13 +7,13 @@ import json
 import random
 import socket
 import threading
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Generic, Self, TypeVar
 
 from ..simulation.linearizability import Operation, is_linearizable, stale_read
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, background, current_back_end
 
 KEYS = tuple(f"load/{number}" for number in range(8))
 TIMEOUT = 3.0
@@ -34,21 +34,20 @@ class Load(ABC, Generic[T]):
         self._stop = threading.Event()
         self._lock = threading.Lock()
         self.history: list[T] = []
-        self._threads = [
-            threading.Thread(target=self._run, args=(number, random.Random(seed * 1000 + number)), daemon=True)
-            for number in range(clients)
+        self._clients: list[Callable[[], None]] = [
+            partial(self._run, number, random.Random(seed * 1000 + number)) for number in range(clients)
         ]
 
     def __enter__(self) -> Self:
-        for thread in self._threads:
-            thread.start()
+        self._pool = background(len(self._clients))
+        self._running = [self._pool.submit(client) for client in self._clients]
         return self
 
     def __exit__(self, *error: object) -> None:
         self._stop.set()
-        for thread in self._threads:
-            thread.join(TIMEOUT_SECONDS)
-            assert not thread.is_alive(), "a client does not stop"
+        self._pool.shutdown(wait=False)
+        for client in self._running:
+            client.result(TIMEOUT_SECONDS)
 
     @abstractmethod
     def succeeded(self) -> int:
@@ -86,20 +85,21 @@ class KvLoad(Load[Operation]):
 
     def _run(self, client: int, rng: random.Random) -> None:
         known: dict[str, tuple[str | None, int]] = dict.fromkeys(KEYS, (None, 0))
+        clock = current_back_end()
         while not self._stop.is_set():
             agent, key = rng.choice(self._agents), rng.choice(KEYS)
             kind = rng.choices(("read", "write", "cas"), (5, 3, 3))[0]
-            operation = Operation(client, key, kind, called=time.monotonic_ns())
+            operation = Operation(client, key, kind, called=int(clock.now() * 1e9))
             if kind != "read":
                 operation.argument = str(next(self._values))
             if kind == "cas":
                 operation.expected = known[key][0]
             try:
                 self._execute(agent, operation, known, rng.choice(("", "?consistent")))
-                operation.returned = time.monotonic_ns()
+                operation.returned = int(clock.now() * 1e9)
             except ConnectionRefusedError:
                 # The request was not sent, so it is not part of the history.
-                time.sleep(PAUSE)
+                clock.sleep(PAUSE)
                 continue
             except (OSError, http.client.HTTPException):
                 # The operation may have been executed, now or later, so it has no end time. Failed reads are left out.
@@ -107,7 +107,7 @@ class KvLoad(Load[Operation]):
             if operation.known or kind != "read":
                 with self._lock:
                     self.history.append(operation)
-            time.sleep(PAUSE if operation.known else 5 * PAUSE)
+            clock.sleep(PAUSE if operation.known else 5 * PAUSE)
 
     def _execute(self, agent: Agent, operation: Operation, known: dict[str, tuple[str | None, int]], consistency: str) -> None:
         if operation.kind == "read":

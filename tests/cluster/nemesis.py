@@ -1,4 +1,4 @@
-"""Sequences of faults for clusters of real processes. Each step waits until the clients have made progress."""
+"""Sequences of faults for clusters on either back end. Each step waits until the clients have made progress."""
 
 import contextlib
 import random
@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running, until
 from .load import Load
 from .network import Network, can_create_namespaces, network
+from .virtual_agents import current_links
 
 TIMEOUT_SECONDS = 60.0
 
@@ -20,14 +21,30 @@ KEEP_FAILED_SERVERS = "-hcl=autopilot { cleanup_dead_servers = false }"
 needs_namespaces = pytest.mark.skipif(not can_create_namespaces(), reason="this machine does not allow network namespaces")
 
 
-class NetworkedCluster(Cluster):
-    """Cluster whose servers run on separate hosts of a virtual network."""
+class _VirtualNetwork:
+    """The partitions of `Network` for agents in virtual time."""
 
-    def __init__(self, folder: Path, net: Network, flags: Sequence[str]) -> None:
-        super().__init__(folder, len(net.addresses), addresses=net.addresses, flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS, *flags])
-        self.network = net
+    def __init__(self, hosts: Sequence[Agent]) -> None:
+        self._hosts = hosts
+        self._links = current_links()
+
+    def partition(self, sources: Sequence[int], targets: Sequence[int], *, both_ways: bool = True) -> None:
+        self._links.silence([self._hosts[each] for each in sources], [self._hosts[each] for each in targets], both_ways=both_ways)
+
+    def heal(self) -> None:
+        self._links.heal_all()
+
+
+class NetworkedCluster(Cluster):
+    """Cluster whose servers run on separate hosts of `net`, or without it in virtual time."""
+
+    def __init__(self, folder: Path, size: int, net: Network | None, flags: Sequence[str]) -> None:
+        super().__init__(
+            folder, size, addresses=net.addresses if net else (), flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS, *flags]
+        )
+        self.network = net or _VirtualNetwork(self.servers)
         for host, server in enumerate(self.servers):
-            server.prefix = net.prefix(host)
+            server.prefix = net.prefix(host) if net else []
 
     def host_of(self, server: Agent) -> int:
         return self.servers.index(server)
@@ -35,7 +52,8 @@ class NetworkedCluster(Cluster):
 
 @contextlib.contextmanager
 def running_on_network(folder: Path, size: int, *flags: str) -> Iterator[NetworkedCluster]:
-    with network(size) as net, running(NetworkedCluster(folder, net, flags)) as cluster:
+    hosts = contextlib.nullcontext() if current_back_end().is_virtual else network(size)
+    with hosts as net, running(NetworkedCluster(folder, size, net, flags)) as cluster:
         assert isinstance(cluster, NetworkedCluster)
         yield cluster
 

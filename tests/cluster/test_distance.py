@@ -1,20 +1,27 @@
 """Servers in three zones with a round trip of 300 ms, with TLS, ACLs and etcd's API, and a client agent in a fourth zone.
 
-The election timeout is 1 s. The tests share the cluster, and the last one changes its servers.
+The election timeout is 1 s. Real processes are behind a proxy.
 """
 
-from collections.abc import Iterator
+import contextlib
+import json
+import urllib.request
+from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
-from tests.features.etcd.helpers import Client, etcd_flag
+from tests.features.etcd.helpers import etcd_flag
 from tests.transport.certificates import Authority
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, until
-from .distance import DelayingProxy, in_zones
+from .agents import SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .distance import DelayingProxy
 from .test_tls_agents import SERVER_NAME, files
+from .virtual_agents import current_links
+
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 ROUND_TRIP_SECONDS = 0.3
 TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
@@ -28,36 +35,64 @@ performance {{ leave_drain_time = "1ms" }}
 """
 
 
+class DelayedLinks:
+    """What `DelayingProxy` does, for agents in virtual time."""
+
+    def __init__(self, round_trip: float) -> None:
+        self._seconds = round_trip / 2
+        self._zones: dict[Agent, int] = {}
+
+    def add(self, agent: Agent, zone: int) -> None:
+        self._zones[agent] = zone
+        current_links().delay(agent, [other for other in self._zones if self.is_distant(agent, other)], self._seconds)
+
+    def is_distant(self, one: Agent, other: Agent) -> bool:
+        return self._zones[one] != self._zones[other]
+
+    def break_connections(self) -> None:
+        current_links().cut(self._zones, self._zones)
+        current_links().heal_all()
+
+
 class Zones(NamedTuple):
     cluster: Cluster
-    proxy: DelayingProxy
+    proxy: DelayingProxy | DelayedLinks
 
     def find_distant_followers(self) -> list[Agent]:
         leader = self.cluster.leader()
         return [server for server in self.cluster.servers if self.proxy.is_distant(server, leader)]
 
 
-@pytest.fixture(scope="module")
-def zones(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zones]:
-    folder = tmp_path_factory.mktemp("distance")
-    authority = Authority(folder)
-    cluster = Cluster(
-        folder, 5, clients=1, flags=[SHORT_TIMEOUTS, f"-hcl={SETTINGS}{files(authority, authority.issue('agent', SERVER_NAME))}"]
-    )
+@pytest.fixture
+def zones(tmp_path: Path, back_end: BackEnd) -> Iterator[Zones]:
+    authority = Authority(tmp_path)
+    settings = f"-hcl={SETTINGS}{files(authority, authority.issue('agent', SERVER_NAME))}"
+    cluster = Cluster(tmp_path, 5, clients=1, flags=[SHORT_TIMEOUTS, settings])
     for server in cluster.servers:
         server.flags += (etcd_flag(),)
-    with in_zones(cluster, (0, 0, 1, 1, 2, 3), ROUND_TRIP_SECONDS) as proxy:
-        try:
-            cluster.start()
+    with (
+        contextlib.nullcontext(DelayedLinks(ROUND_TRIP_SECONDS))
+        if back_end.is_virtual
+        else contextlib.closing(DelayingProxy(ROUND_TRIP_SECONDS))
+    ) as proxy:
+        for agent, zone in zip(cluster.agents, (0, 0, 1, 1, 2, 3), strict=True):
+            proxy.add(agent, zone)
+        with running(cluster):
+            until(lambda: cluster.clients[0].status_of("GET", "/v1/acl/token/self")[0] == 200, "the management token")
+            until(lambda: len(read_state(cluster)["Voters"]) == 5, "all voters")
             write(cluster.clients[0], "key", b"first")
             yield Zones(cluster, proxy)
-        finally:
-            cluster.stop()
+
+
+def succeed(request: Callable[[], Any], what: str) -> Any:
+    """Return a true result of one request. Repeat it only for real processes, where a busy machine may cause an election."""
+    result = request() if current_back_end().is_virtual else until(request, what)
+    assert result, f"{what} has failed"
+    return result
 
 
 def write(agent: Agent, key: str, value: bytes) -> None:
-    """Write a key. A busy machine may cause an election at any time, so all requests of these tests are repeated."""
-    until(lambda: agent.put(key, value), f"a write through {agent.name}")
+    succeed(lambda: agent.put(key, value), f"a write through {agent.name}")
 
 
 def read_state(cluster: Cluster) -> Any:
@@ -74,8 +109,8 @@ def test_followers_and_client_write_and_read_after_broken_connections(zones: Zon
     proxy.break_connections()
     for writer, reader in ((follower, client), (client, follower)):
         write(writer, "key", value := writer.name.encode())
-        assert until(partial(reader.get, "key", "&consistent"), "a consistent read") == value
-    assert until(lambda: client.dns("consul.service.consul").rr, "a DNS response that the leader has confirmed")
+        assert succeed(partial(reader.get, "key", "&consistent"), "a consistent read") == value
+    succeed(lambda: client.dns("consul.service.consul").rr, "a DNS response that the leader has confirmed")
     for server in cluster.servers:
         server.wait_for_value("key", value)
 
@@ -84,13 +119,17 @@ def test_distant_follower_serves_linearizable_etcd_reads_and_leases(zones: Zones
     follower = zones.find_distant_followers()[0]
 
     def call(path: str, **request: object) -> Any:
-        with Client(follower.address) as client:
-            return until(lambda: (future := client.start(path, **request)).exception() is None and future.result(), path)
+        def send() -> Any:
+            url = f"http://{follower.address}:2379/v3/{path}"
+            with urllib.request.urlopen(url, json.dumps(request).encode(), timeout=15) as response:
+                return json.load(response)
 
-    lease = call("LeaseGrant", TTL=600).ID
-    call("Put", key=b"a", value=b"1", lease=lease)
-    assert [pair.value for pair in call("Range", key=b"a").kvs] == [b"1"]
-    assert call("LeaseTimeToLive", ID=lease).TTL > 0
+        return succeed(send, path)
+
+    lease = call("lease/grant", TTL=600)["ID"]
+    call("kv/put", key="YQ==", value="MQ==", lease=lease)
+    assert [pair["value"] for pair in call("kv/range", key="YQ==")["kvs"]] == ["MQ=="]
+    assert int(call("lease/timetolive", ID=lease)["TTL"]) > 0
 
 
 def test_writes_continue_after_a_rolling_restart(zones: Zones) -> None:
@@ -114,7 +153,7 @@ def test_leadership_moves_to_a_distant_server(zones: Zones) -> None:
         cluster.clients[0].http("POST", f"/v1/operator/raft/transfer-leader?id={target_id}")
         return cluster.leader() is target
 
-    until(lambda: cluster.leader() is target or transfer(), "the transfer")
+    succeed(lambda: cluster.leader() is target or transfer(), "the transfer")
     write(cluster.clients[0], "key", b"transferred")
 
 

@@ -16,6 +16,8 @@ SLOTS = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "rep
 ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {SLOTS} }} }}'
 WRITE = 'key_prefix "" { policy = "write" }'
 
+pytestmark = pytest.mark.usefixtures("both_back_ends")
+
 
 @contextlib.contextmanager
 def run_datacenters(primary: Agent, secondary: Agent) -> Iterator[tuple[Agent, Agent]]:
@@ -27,9 +29,9 @@ def run_datacenters(primary: Agent, secondary: Agent) -> Iterator[tuple[Agent, A
         yield primary, secondary
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
-    with run_datacenters(*create_servers(tmp_path_factory.mktemp("replication"), ACL)) as agents:
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
+    with run_datacenters(*create_servers(tmp_path, ACL)) as agents:
         yield agents
 
 

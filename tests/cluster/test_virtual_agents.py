@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import signal
 import socket
 import ssl
 import subprocess
@@ -78,6 +79,35 @@ def test_killed_leader_hands_nothing_over_and_logs_nothing(tmp_path: Path) -> No
         assert back_end.now() > killed_at + 1
         assert "transfer" not in "".join(follower.log() for follower in followers)
         assert leader.log() == log
+
+
+def test_killed_agent_changes_no_file(tmp_path: Path) -> None:
+    with run_virtual_agents(0), run_agent(tmp_path, "a", "-server", "-bootstrap") as agent:
+        agent.put("key", b"1")
+        before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+        agent.kill()
+        assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
+        assert agent.start().ready().get("key") == b"1"
+
+
+def test_paused_agent_handles_requests_and_signals_after_it_continues(tmp_path: Path) -> None:
+    with run_virtual_agents(0) as back_end, run_agent(tmp_path, "a", "-dev") as agent, background() as pool:
+        agent.signal(signal.SIGSTOP)
+        log, write = agent.log(), pool.submit(agent.put, "key", b"1")
+        agent.signal(signal.SIGHUP)
+        back_end.sleep(10)
+        assert (write.done(), agent.log()) == (False, log)
+        agent.signal(signal.SIGCONT)
+        assert write.result()
+        until(lambda: "reload" in agent.log().removeprefix(log).lower(), "the reload")
+
+
+def test_failing_test_prints_its_seed_and_a_command(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text("def test_b(back_end): assert back_end.now() < 0")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-k", "seed", "test_a.py"]
+    variables = os.environ | {"CLUSTER_SEEDS": "7", "PYTHONPATH": os.pathsep.join(sys.path)}
+    output = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False).stdout
+    assert "Repeat the test: CLUSTER_SEEDS=7 pytest 'test_a.py::test_b[seed7]'" in output
 
 
 def test_request_times_out_in_virtual_time(tmp_path: Path) -> None:

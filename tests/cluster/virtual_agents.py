@@ -6,22 +6,26 @@ or on a socket from `socket.create_connection`, which `urllib`, `http.client` an
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import math
 import random
 import resource
 import select
+import shutil
 import signal
 import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
 from unittest import mock
@@ -41,6 +45,7 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
 from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
+from .virtual_links import Links
 from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
 _ROUND_SECONDS: Final = 0.0001
@@ -79,13 +84,30 @@ def _restoring_globals() -> Iterator[None]:
         saved.install()
 
 
+@contextlib.contextmanager
+def _restoring_files(folder: Path) -> Iterator[None]:
+    """Undo all changes to a folder, if it exists. Sockets in it are removed."""
+    if not folder.is_dir():
+        yield
+        return
+    with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
+        copy = Path(temporary, "copy")
+        shutil.copytree(
+            folder, copy, symlinks=True, copy_function=lambda old, new: Path(old).is_file() and shutil.copy2(old, new)
+        )
+        yield
+        folder.rename(Path(temporary, "changed"))
+        copy.rename(folder)
+
+
 class _VirtualProcess:
     """One run of an agent, with the methods of `subprocess.Popen` that `Agent` uses."""
 
     def __init__(self, back_end: "VirtualBackEnd", agent: Agent, seed: float) -> None:
         assert not agent.prefix, "a prefix of the command needs a real process"
         self._back_end = back_end
-        self._name = agent.name
+        self._name, self._data_dir = agent.name, agent.data_dir
+        self.is_paused = False
         self._output = agent.log_file.open("a", buffering=1)
         self._globals = _Globals([], logging.WARNING, self._output, self._output, threading.excepthook)
         self.returncode: int | None = None
@@ -113,8 +135,12 @@ class _VirtualProcess:
             self.kill()
 
     def send_signal(self, number: int) -> None:
-        """Call the agent's handler. Raises `KeyError` for a signal that has none, such as SIGSTOP."""
-        if self.returncode is None:
+        """Kill, pause or continue the agent, or call its handler. Raises `KeyError` for another signal that has none."""
+        if number == signal.SIGKILL:
+            self.kill()
+        elif number in (signal.SIGSTOP, signal.SIGCONT):
+            self.is_paused = number == signal.SIGSTOP
+        elif self.returncode is None:
             self.loop.call_soon(self.loop.signal_handlers[number])
             self.loop.due = self._back_end.now()
 
@@ -125,13 +151,15 @@ class _VirtualProcess:
         return self.returncode
 
     def kill(self) -> None:
-        """End the agent without a further message or log line. Unlike a real process, it closes its files in order."""
+        """End the agent without a further message, log line or change of its data directory."""
         if self.returncode is not None:
             return
         self.returncode = -signal.SIGKILL
         self._back_end.processes.remove(self)
-        self.loop.disconnect()
+        self._back_end.links.disconnect(self.loop)
         with (
+            # The tasks must end to release their files and locks, and they write while they do.
+            contextlib.nullcontext() if self._main.done() else _restoring_files(self._data_dir.resolve()),
             self._output,
             contextlib.closing(self.loop),
             _restoring_globals(),
@@ -217,7 +245,7 @@ class _Worker(threading.Thread):
 
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__(daemon=True)
-        self._work = work
+        self._work = partial(contextvars.copy_context().run, work)
         self._globals = _Globals.read()
         self._may_run, self._has_stopped = threading.Semaphore(0), threading.Semaphore(0)
         self.is_ready: Callable[[], bool] = lambda: True
@@ -305,6 +333,7 @@ class VirtualBackEnd(BackEnd):
         self.processes: list[_VirtualProcess] = []
         self._is_in_test = False
         self.workers: list[_Worker] = []
+        self.links = Links(self.now)
         self._shared_addresses = self._list_addresses(128)
         rng, virtual = random.Random(), VirtualClock(self.now)
         clock = SimpleNamespace(**vars(time) | {"time": virtual.time, "time_ns": virtual.time_ns})
@@ -316,6 +345,7 @@ class VirtualBackEnd(BackEnd):
         """Begin again with the seed and the clock, unless agents run. Then the earlier tests have no influence on the next."""
         if not self.processes:
             self._seeds, self._now = random.Random(self._seed), START_SECONDS
+            self.links.clear()
             self.runtime.rng.seed(self._seeds.random())
             self._addresses = self._list_addresses(0)
 
@@ -339,6 +369,7 @@ class VirtualBackEnd(BackEnd):
     def start(self, agent: Agent) -> subprocess.Popen[bytes]:
         process = _VirtualProcess(self, agent, self._seeds.random())
         self.processes.append(process)
+        self.links.attach(process.loop, agent.address)
         with _restoring_globals():
             process.take_turn()
         return cast(subprocess.Popen[bytes], process)
@@ -365,19 +396,20 @@ class VirtualBackEnd(BackEnd):
                 if self._run_round():
                     self._now += _ROUND_SECONDS
                 else:
-                    timers = [*(each.loop.due for each in self.processes), *(each.deadline for each in self.workers)]
-                    self._now = min([deadline, *timers])
+                    timers = [each.loop.due for each in self.processes if not each.is_paused]
+                    self._now = min(deadline, self.links.find_due(), *timers, *(each.deadline for each in self.workers))
                     assert self._now < math.inf, "the test waits without a timeout, and nothing runs"
         return True
 
     def _run_round(self) -> bool:
         """Give a turn to each worker and each agent that has work. Return whether there was one."""
+        self.links.deliver()
         ready = [worker for worker in self.workers if worker.deadline <= self._now or worker.is_ready()]
         for worker in ready:
             worker.resume()
             if worker.has_ended:
                 self.workers.remove(worker)
-        busy = [process for process in self.processes if process.loop.has_work(self._now)]
+        busy = [process for process in self.processes if not process.is_paused and process.loop.has_work(self._now)]
         for process in busy:
             process.take_turn()
         return bool(ready or busy)
@@ -415,6 +447,13 @@ def _reserve_network(lock: socket.socket) -> str:
     raise AssertionError("too many runs of the tests share this network")
 
 
+def current_links() -> Links:
+    """Return the links between the agents, which must use virtual time."""
+    back_end = current_back_end()
+    assert isinstance(back_end, VirtualBackEnd), "faults of links need virtual time"
+    return back_end.links
+
+
 @contextlib.contextmanager
 def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
     """Let `Agent` and `until` use virtual time. Fails if an agent still runs at the end."""
@@ -425,6 +464,7 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
         stack.enter_context(mock.patch.object(ssl.SSLContext, "sslsocket_class", _WaitingTlsSocket))
+        stack.enter_context(back_end.links.intercept_sockets())
         stack.enter_context(use_back_end(back_end))
         try:
             yield back_end

@@ -12,7 +12,7 @@ import random
 import selectors
 import socket
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
@@ -40,6 +40,7 @@ class _Selector(selectors.DefaultSelector):
         super().__init__()
         self._on_idle = on_idle
         self.blocked_ports: frozenset[int] = frozenset()
+        self.full_sockets: set[int] = set()
         self.is_disconnected = False
         self.iterations = 0
         """Iterations since the clock has advanced."""
@@ -54,6 +55,9 @@ class _Selector(selectors.DefaultSelector):
 
     def list_ready(self) -> list[tuple[selectors.SelectorKey, int]]:
         events = [] if self.is_disconnected else super().select(0)
+        if self.full_sockets:
+            masked = ((key, mask & ~selectors.EVENT_WRITE if key.fd in self.full_sockets else mask) for key, mask in events)
+            events = [event for event in masked if event[1]]
         return [event for event in events if not (self.blocked_ports and self._hold_back(event[0].fd))]
 
     def _hold_back(self, descriptor: int) -> bool:
@@ -170,10 +174,21 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Interrupt all traffic from and to these ports, and let that of all other ports pass again."""
         self._virtual.blocked_ports = frozenset(ports)
 
-    def disconnect(self) -> None:
-        """End all connections, as the death of a process does. From now on, this loop neither sends nor receives."""
+    @property
+    def full_sockets(self) -> set[int]:
+        """Descriptors that count as not writable."""
+        return self._virtual.full_sockets
+
+    @property
+    def is_disconnected(self) -> bool:
+        return self._virtual.is_disconnected
+
+    def disconnect(self, *, keep: Container[int]) -> None:
+        """End all connections except those with the descriptors `keep`. From now on, this loop receives nothing."""
         self._virtual.is_disconnected = True
         for descriptor in self._virtual.get_map():
+            if descriptor in keep:
+                continue
             with socket.socket(fileno=socket.dup(cast(int, descriptor))) as duplicate, contextlib.suppress(OSError):
                 # For datagrams, Linux reports an error but closes both directions.
                 duplicate.shutdown(socket.SHUT_RDWR)

@@ -40,7 +40,7 @@ class EtcdLoad(Load[Transaction]):
         self._lease_key = b"lease/%d" % seed
         self._watchers = [Watcher([server], self._prefix, self._last_key) for server in servers]
         self._watchers.append(Watcher(servers, self._prefix, self._last_key))
-        self._threads.append(threading.Thread(target=self._keep_alive, daemon=True))
+        self._clients.append(self._keep_alive)
 
     def __enter__(self) -> Self:
         self._renewed_at = time.monotonic()
