@@ -103,11 +103,11 @@ def test_paused_agent_handles_requests_and_signals_after_it_continues(tmp_path: 
 
 
 def test_failing_test_prints_its_seed_and_a_command(tmp_path: Path) -> None:
-    (tmp_path / "test_a.py").write_text("def test_b(back_end): assert back_end.now() < 0")
-    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-k", "seed", "test_a.py"]
-    variables = os.environ | {"CLUSTER_SEEDS": "7", "PYTHONPATH": os.pathsep.join(sys.path)}
+    (tmp_path / "test_a.py").write_text("import pytest\n@pytest.mark.parametrize('back_end', [7])\ndef test_b(back_end): 1 / 0")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "test_a.py"]
+    variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
     output = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False).stdout
-    assert "Repeat the test: CLUSTER_SEEDS=7 pytest 'test_a.py::test_b[seed7]'" in output
+    assert "Repeat the test: CLUSTER_SEEDS=7 pytest 'test_a.py::test_b[7]'" in output
 
 
 def test_request_times_out_in_virtual_time(tmp_path: Path) -> None:

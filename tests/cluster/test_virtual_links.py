@@ -115,8 +115,9 @@ def test_silence_holds_data_new_connections_and_the_death_of_the_sender(hosts: l
     a.kill()
     with pytest.raises(TimeoutError):
         far.receive()
+    a.start()
     with pytest.raises(TimeoutError):
-        connect(a.start() and a, b)
+        connect(a, b)
     current_links().heal_all()
     assert [far.receive(), far.receive()] == [b"held", b""]
 

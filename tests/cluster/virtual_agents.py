@@ -245,7 +245,7 @@ class _Worker(threading.Thread):
 
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__(daemon=True)
-        self._work = partial(contextvars.copy_context().run, work)
+        self._work, self._variables = work, contextvars.copy_context()
         self._globals = _Globals.read()
         self._may_run, self._has_stopped = threading.Semaphore(0), threading.Semaphore(0)
         self.is_ready: Callable[[], bool] = lambda: True
@@ -256,7 +256,7 @@ class _Worker(threading.Thread):
     def run(self) -> None:
         self._may_run.acquire()
         try:
-            self._work()
+            self._variables.run(self._work)
         finally:
             self.has_ended = True
             self._has_stopped.release()

@@ -213,7 +213,7 @@ class Links:
         with mock.patch.multiple(
             socket.socket,
             accept=lambda listener: self._register_accepted(*accept(listener)),
-            close=lambda connection: (self._before_close(connection), close(connection))[1],
+            close=lambda connection: self._close(connection, close),
             shutdown=lambda *arguments: self._shutdown(*arguments),
             send=lambda *arguments: self._send(*arguments),
             sendmsg=lambda *arguments: self._send_buffers(*arguments),
@@ -278,11 +278,12 @@ class Links:
         elif sender or not _is_disconnected():
             _RAW.shutdown(connection, how)
 
-    def _before_close(self, connection: socket.socket) -> None:
+    def _close(self, connection: socket.socket, close: Callable[[socket.socket], None]) -> None:
         if sender := self._senders.pop(connection, None):
             sender.loop.full_sockets.discard(connection.fileno())
             if not sender.is_direct():
                 self._put(sender, lambda _: None)
+        close(connection)
 
     def _send_datagram(self, sender: socket.socket, data: Any, *rest: Any) -> int:
         _refuse_if_disconnected()
@@ -291,7 +292,7 @@ class Links:
         if link is None or (link.state == "open" and not link.delay_seconds):
             return _RAW.sendto(sender, data, *rest)
         if link.state == "open":
-            send = partial(_RAW.sendto, sender, bytes(data), *rest)
+            send: Callable[[], object] = partial(_RAW.sendto, sender, bytes(data), *rest)
             heapq.heappush(self._datagrams, (self._now() + link.delay_seconds, next(self._numbers), link, send))
         return len(data)
 
