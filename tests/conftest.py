@@ -1,5 +1,6 @@
 """Settings of the process that all tests run in."""
 
+import os
 import shlex
 import signal
 import sys
@@ -10,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from discovery.tasks.runtime import Runtime, use_runtime
+from tests import back_ends
 from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_time import ManualClock
 from tests.namespaces import isolate_process
@@ -59,10 +61,15 @@ def _list_back_ends() -> list[object]:
     return [*seeds, pytest.param(None, id="processes", marks=pytest.mark.long)]
 
 
-@pytest.fixture(scope="module", params=_list_back_ends())
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if back_ends.uses_both(metafunc):
+        metafunc.parametrize("back_end", _list_back_ends(), indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module", autouse=True)
 def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
     """Run the agents of a test in virtual time, and in the long tests as real processes."""
-    if request.param is None:
+    if getattr(request, "param", None) is None:
         yield BackEnd()
         return
     # Imported here, because it imports the whole agent.
@@ -115,6 +122,7 @@ def random_hashes_in_programs() -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(back_ends.Plugin())
     is_worker = hasattr(config, "workerinput")
     if is_worker and config.getoption("namespaces"):
         isolate_process()

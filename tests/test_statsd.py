@@ -73,6 +73,7 @@ def receive_until(connection: socket.socket, text: str) -> None:
         received += connection.recv(65536).decode()
 
 
+@pytest.mark.processes("real clock")
 def test_agent_sends_to_all_collectors_and_reconnects(tmp_path: Path) -> None:
     with (
         socket.socket(type=socket.SOCK_DGRAM) as statsd,

@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -63,7 +64,9 @@ def run(
 ) -> Result:
     """Run a command as a process. While the agents use virtual time, run it in this process."""
     if current_back_end().is_virtual:
-        return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, folder=folder)
+        # The agents must run while a command pauses between two requests.
+        with patch.object(time, "sleep", current_back_end().sleep):
+            return run_in_process(*arguments, address=address, stdin=stdin, variables=variables, folder=folder)
     process = start(*arguments, address=address, variables=variables, folder=folder)
     out, err = process.communicate(stdin, TIMEOUT_SECONDS)
     return Result(process.returncode, out, PROGRESS_LINE.sub("", err))
@@ -134,7 +137,7 @@ class FakeAgent:
         return [request.line for request in self.requests]
 
     def run(self, *arguments: str, stdin: str = "", folder: Path | None = None) -> Result:
-        return run(*arguments, address=self.address, stdin=stdin, folder=folder)
+        return run_in_process(*arguments, address=self.address, stdin=stdin, folder=folder)
 
     def _create_handler(self) -> type[http.server.BaseHTTPRequestHandler]:
         agent = self

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from .programs import FakeAgent, run
+from .programs import FakeAgent, run, run_in_process
 
 ARGUMENT_ERRORS = [
     ("kv get", "Error! Missing KEY argument"),
@@ -104,7 +104,7 @@ USAGE_ERRORS = [
 
 @pytest.mark.parametrize(("arguments", "text"), USAGE_ERRORS, ids=lambda value: value[:50])
 def test_usage_errors_include_the_help_page(arguments: str, text: str) -> None:
-    result = run(*arguments.split(" "))
+    result = run_in_process(*arguments.split(" "))
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith(f"{text}\n\nUsage: discovery {arguments.split(' ')[0]} ")
 
@@ -157,7 +157,7 @@ def test_unreachable_agent_is_reported(arguments: str, head: str, target: str, l
     reason = (
         f"dial tcp {address}: connect: connection refused. Is an agent running there? If it listens elsewhere, set -http-addr"
     )
-    result = run(*arguments.split(" "), address=address, folder=tmp_path)
+    result = run_in_process(*arguments.split(" "), address=address, folder=tmp_path)
     assert result == (1, "", f'{head} "http://{address}{target}": {reason}\n')
     assert list(tmp_path.iterdir()) == []
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.cluster.agents import Agent, until
 
+pytestmark = pytest.mark.processes("signals")
+
 MOMENTS = 8
 SECONDS_BETWEEN_MOMENTS = 0.1
 IGNORE_SIGINT = ["/bin/sh", "-c", 'trap "" INT; exec "$@"', "sh"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, time_of_day, until
 
 from .programs import Result, run
 
@@ -217,7 +217,7 @@ def test_intention_commands_manage_intentions(address: str) -> None:
     assert intention("match", "db") == expect_output("web => db (deny)\n* => db (allow)\n")
     output = intention("get", "web", "db").out.splitlines()
     assert output[:3] == ["Source:       web", "Destination:  db", "Action:       deny"]
-    assert output[-1] == time.strftime("Created At:   %A, %d-%b-%y") + output[-1][-13:]
+    assert output[-1] == time.strftime("Created At:   %A, %d-%b-%y", time.localtime(time_of_day())) + output[-1][-13:]
     for source in ("web", "*"):
         assert intention("delete", source, "db") == expect_output("Intention deleted.\n")
     expected_error = 'Error: Intention with source "web" and destination "db" not found.\n'
@@ -256,6 +256,7 @@ def test_rtt_estimates_the_distance_of_a_node_to_itself(agent: Agent, address: s
 
 
 @pytest.mark.parametrize("way", ["command", "signal"])
+@pytest.mark.processes("signals")
 def test_leave_stops_the_agent(way: str, tmp_path: Path) -> None:
     other = Agent(tmp_path, "leaving", "-dev", "-hcl=leave_on_terminate = true").start()
     try:

@@ -1,6 +1,6 @@
 """Agents for tests. Each has its own loopback address and uses the default ports.
 
-They are real processes, unless a test uses the fixture `back_end` (docs/testing.md).
+In tests they use virtual time, unless the test needs processes (tests/back_ends.py). Outside of pytest they are processes.
 """
 
 import contextlib

@@ -1,14 +1,15 @@
 """Access control lists in a cluster with default deny: three servers, and a client agent that decides about its own endpoints."""
 
+import contextlib
 import json
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
+from pathlib import Path
 
 import pytest
 from dnslib import RCODE
 
-from .agents import Agent, Cluster, running, until
+from .agents import Agent, BackEnd, Cluster, background, running, until
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 RECOVERY = "recovery-secret"
@@ -23,14 +24,26 @@ acl {{
 SERVER_ACL = f'acl {{ tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" }} }}'
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path_factory.mktemp("access"), 3, clients=1, flags=[f"-hcl={ACL}"])
+@contextlib.contextmanager
+def run_cluster(folder: Path) -> Iterator[Cluster]:
+    cluster = Cluster(folder, 3, clients=1, flags=[f"-hcl={ACL}"])
     for server in cluster.servers:
         server.flags = (*server.flags, f"-hcl={SERVER_ACL}")
     with running(cluster):
         until(lambda: manage(cluster.servers[0], "GET", "/v1/acl/token/self"), "the management token")
         yield cluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with run_cluster(tmp_path) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with run_cluster(tmp_path_factory.mktemp("access")) as started:
+        yield started
 
 
 def manage(agent: Agent, method: str, path: str, body: object = None) -> object:
@@ -131,7 +144,7 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
         assert status(agent, "PUT", "kv/a?acquire=Permission+denied", MANAGEMENT, b"") == 500
 
 
-def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> None:
+def test_blocking_queries_return_when_permissions_change(cluster: Cluster, back_end: BackEnd) -> None:
     server = cluster.servers[0]
     manage(server, "PUT", "/v1/catalog/register", {"Node": "far", "Address": "10.0.0.1", "Service": {"Service": "shown"}})
     _, secret = create_token(server, "changing", "")
@@ -147,20 +160,23 @@ def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> No
         return responses[0][1]["X-Consul-Index"] if is_current else ""
 
     wide = 'node "far" { policy = "read" } service "shown" { policy = "read" }'
-    with ThreadPoolExecutor(len(queries)) as pool:
+    with background(len(queries)) as pool:
         for rules, count in ((wide, 1), ("", 0)):
             index = until(partial(read_all, 1 - count), "the same result at all agents")
             waiting = [pool.submit(agent.http, "GET", f"{query}&index={index}&wait=5m", timeout=60) for agent, query in queries]
             # Nothing shows from outside that a query waits. A change that concerns other tokens must not end any of them.
             create_token(server, f"other-{count}", "")
-            assert not wait(waiting, timeout=2).done
+            back_end.sleep(2)
+            assert not any(each.done() for each in waiting)
             manage(server, "PUT", f"/v1/acl/policy/{policy['ID']}", {"Name": "changing", "Rules": rules})
             assert [len(each.result()) for each in waiting] == [count] * len(queries)
 
 
 @pytest.mark.parametrize("mode", ["", "&stale", "&consistent"])
-def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(cluster: Cluster, mode: str) -> None:
+@pytest.mark.processes("real clock")  # In virtual time, the requests arrive one by one.
+def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(shared_cluster: Cluster, mode: str) -> None:
     """The client agent and the followers forward them together. The parameter `other` selects the normal path."""
+    cluster = shared_cluster
     folder, leader = f"together{mode[1:]}", cluster.leader()
     secrets = [
         create_token(leader, f"{folder}-{name}", f'key_prefix "{folder}/{name}" {{ policy = "read" }}')[1] for name in "ab"
@@ -184,13 +200,12 @@ def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(cluster: Cluste
 
     for agent in (cluster.clients[0], cluster.followers()[0]):
         expected = [read(agent, f"{path}&other") for path in paths]
-        with ThreadPoolExecutor(len(paths)) as executor:
+        with background(len(paths)) as executor:
             assert list(executor.map(partial(read, agent), paths * 3)) == expected * 3
     assert [agent.status_of("GET", path)[0] for path in paths[:6:2]] == [200, 403, 403]
 
 
 def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
-    """This stops the servers of the module, so it is the last test."""
     client, server = cluster.clients[0], cluster.servers[0]
     _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')
     manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})

@@ -12,9 +12,7 @@ import pytest
 
 from discovery.storage.files import LOG_FILE
 
-from .agents import HTTP_PORT, Agent, BackEnd, until
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from .agents import HTTP_PORT, Agent, until
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 UNKNOWN = "77777777-2222-3333-4444-555555555555"
@@ -40,7 +38,7 @@ BEARER = (
 
 
 @pytest.fixture(scope="module")
-def server(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(tmp_path_factory.mktemp("acl"), "s1", "-server", "-bootstrap", f"-hcl={SETTINGS}")
     try:
         agent.start()

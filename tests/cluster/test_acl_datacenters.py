@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from .agents import Agent, BackEnd, fresh_address, until
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from .agents import Agent, fresh_address, until
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
@@ -29,7 +27,7 @@ def succeeds(agent: Agent, method: str, path: str, token: str) -> bool:
 
 
 @pytest.fixture(scope="module")
-def datacenters(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
+def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
     """Start a server in the primary datacenter dc1, one in dc2, which replicates tokens, and one in dc3, which does not."""
     folder = tmp_path_factory.mktemp("datacenters")
     addresses = [fresh_address() for _ in range(3)]

@@ -5,13 +5,12 @@ import os
 import socket
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from msgpack import packb
 
-from .agents import DNS_PORT, HTTP_PORT, SERF_PORT, SERVER_PORT, Agent, until
+from .agents import DNS_PORT, HTTP_PORT, SERF_PORT, SERVER_PORT, Agent, background, until
 
 DEEPLY_NESTED_ENTRY = b'{"Kind":"proxy-defaults","Name":"global","Config":' + b'{"a":' * 500 + b"1" + b"}" * 502
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
@@ -112,6 +111,7 @@ def exchange(agent: Agent, port: int, data: bytes) -> bytes:
         return connection.recv(65536)
 
 
+@pytest.mark.processes("memory")
 def test_messages_that_expand_are_refused(agent: Agent) -> None:
     header = b"\x00" + packb({"Seq": 1, "ServiceMethod": "Status.Bootstrap"}) + b"\x81" + packb("Servers")
     many_maps = b"\xdd" + (8_388_000).to_bytes(4, "big") + b"\x80" * 8_388_000
@@ -138,7 +138,7 @@ def test_foreign_and_ambiguous_http_requests_leave_no_trace(agent: Agent) -> Non
 
 def test_silent_connections_are_closed(agent: Agent) -> None:
     starts = ((HTTP_PORT, b"GET /v1/kv/a HT"), (SERVER_PORT, b""), (SERVER_PORT, b"\x00"), (SERVER_PORT, b"\xd1"))
-    with ThreadPoolExecutor(len(starts)) as pool:
+    with background(len(starts)) as pool:
         responses = list(pool.map(lambda start: exchange(agent, *start)[:12], starts))
     assert responses == [b"HTTP/1.1 408", b"", b"", b""]
 

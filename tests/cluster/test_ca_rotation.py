@@ -4,13 +4,12 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 from tests.transport.certificates import Authority
 
-from .agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
+from .agents import TIMEOUT_SECONDS, Agent, Cluster, background, current_back_end, running, until
 from .test_auto_encrypt import VERIFY
 from .test_tls_agents import SERVER_NAME
 
@@ -22,18 +21,19 @@ def send_requests(agent: Agent, value: bytes) -> None:
 
 
 @contextlib.contextmanager
-def requests_succeed(agents: Sequence[Agent]) -> Iterator[None]:
+def requests_succeed(agents: Sequence[Agent], pause_seconds: float) -> Iterator[None]:
     """Send requests through each agent during the block and once after it. Raise the first error."""
     ended = threading.Event()
 
     def repeat(agent: Agent) -> None:
         for number in itertools.count():
-            is_last = ended.wait(0.02)
+            current_back_end().sleep(pause_seconds)
+            is_last = ended.is_set()
             send_requests(agent, b"%d" % number)
             if is_last:
                 return
 
-    with ThreadPoolExecutor(len(agents)) as pool:
+    with background(len(agents)) as pool:
         results = pool.map(repeat, agents)
         try:
             yield
@@ -62,13 +62,17 @@ def test_both_authorities_rotate_without_a_failed_request(tmp_path: Path) -> Non
     client.flags += ("-hcl=auto_encrypt { tls = true }",)
     for server in cluster.servers:
         server.flags += (f'-hcl=cert_file = "{own}" key_file = "{own}" auto_encrypt {{ allow_tls = true }}',)
-    with running(cluster), requests_succeed(cluster.agents):
-        first_root = client.http("GET", "/v1/connect/ca/roots")["ActiveRootID"]
-        settings = {"Provider": "consul", "Config": {"PrivateKey": Path(new.issue("connect")[1]).read_text()}}
-        client.http("PUT", "/v1/connect/ca/configuration", settings)
-        assert client.http("GET", "/v1/connect/ca/roots")["ActiveRootID"] != first_root
+    # In virtual time, a reload takes less than a millisecond, and each request during the long wait costs processor time.
+    short_pause, long_pause = (0, 0.5) if current_back_end().is_virtual else (0.02, 0.02)
+    with running(cluster):
+        with requests_succeed(cluster.agents, short_pause):
+            first_root = client.http("GET", "/v1/connect/ca/roots")["ActiveRootID"]
+            settings = {"Provider": "consul", "Config": {"PrivateKey": Path(new.issue("connect")[1]).read_text()}}
+            client.http("PUT", "/v1/connect/ca/configuration", settings)
+            assert client.http("GET", "/v1/connect/ca/roots")["ActiveRootID"] != first_root
 
-        install(trusted, [old.file, new.file], cluster.agents)
-        install(own, new.issue("new_server", SERVER_NAME), cluster.agents)
-        install(trusted, [new.file], cluster.agents)
-        until(lambda: client.log().count("certificate issued") == 2, "the renewal", ROTATION_SECONDS + TIMEOUT_SECONDS)
+            install(trusted, [old.file, new.file], cluster.agents)
+            install(own, new.issue("new_server", SERVER_NAME), cluster.agents)
+            install(trusted, [new.file], cluster.agents)
+        with requests_succeed(cluster.agents, long_pause):
+            until(lambda: client.log().count("certificate issued") == 2, "the renewal", ROTATION_SECONDS + TIMEOUT_SECONDS)

@@ -3,11 +3,7 @@
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from .agents import Agent, Cluster, running, until
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 
 def has_failed(observer: Agent, agent: Agent) -> bool:

@@ -3,7 +3,6 @@
 import base64
 import signal
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection, HTTPMessage
@@ -11,10 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
-from .virtual_agents import only_processes
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, background, running, until
 
 
 @pytest.fixture
@@ -72,7 +68,7 @@ def test_leader_failure_loses_no_data_and_writes_continue(cluster: Cluster) -> N
     assert cluster.leader() is not first
 
 
-@only_processes
+@pytest.mark.processes("crashes")
 def test_data_survives_simultaneous_failure_of_all_servers(cluster: Cluster) -> None:
     client = cluster.clients[0]
     for number in range(30):
@@ -113,12 +109,11 @@ def test_minority_serves_only_stale_reads(cluster: Cluster) -> None:
     assert body.startswith(b"No cluster leader")
 
 
-@only_processes
 def test_write_wakes_stale_blocking_queries_on_follower(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     cluster.clients[0].put("watched", b"0")
     follower.wait_for_value("watched", b"0")
-    with ThreadPoolExecutor(10) as threads, ExitStack() as opened:
+    with background(10) as threads, ExitStack() as opened:
         watchers = [opened.enter_context(closing(HTTPConnection(follower.address, HTTP_PORT))) for _ in range(10)]
         for number in range(1, 4):
             index = send_request(watchers[0], "/v1/kv/watched?stale&raw")[0]["X-Consul-Index"]

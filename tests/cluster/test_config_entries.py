@@ -1,16 +1,14 @@
 """Configuration entries of later Consul releases on a running server with access control lists."""
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, BackEnd, until
-from .test_acl_api import MANAGEMENT, SETTINGS, call
-from .virtual_agents import only_processes
+from tests.cli import programs
 
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from .agents import HTTP_PORT, Agent, until
+from .test_acl_api import MANAGEMENT, SETTINGS, call
 
 BOOTSTRAP = """
 connect { enabled = true }
@@ -30,12 +28,12 @@ sources { name = "*" action = "allow" }
 
 
 @pytest.fixture(scope="module")
-def folder(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("configuration")
 
 
 @pytest.fixture(scope="module")
-def server(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[Agent]:
+def server(tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[Agent]:
     (folder / "server.hcl").write_text(SETTINGS + BOOTSTRAP)
     agent = Agent(tmp_path_factory.mktemp("entries"), "s1", "-server", "-bootstrap", f"-config-dir={folder}")
     try:
@@ -47,8 +45,10 @@ def server(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory, folder: 
 
 
 def run(server: Agent, command: str, *arguments: str, stdin: str = "") -> str:
-    words = [*server.program, *command.split(), f"-http-addr={server.address}:{HTTP_PORT}", f"-token={MANAGEMENT}", *arguments]
-    return subprocess.check_output(words, input=stdin, text=True, timeout=TIMEOUT_SECONDS)
+    words = [*command.split(), f"-http-addr={server.address}:{HTTP_PORT}", f"-token={MANAGEMENT}", *arguments]
+    result = programs.run(*words, stdin=stdin)
+    assert result.code == 0, result.err
+    return result.out
 
 
 def test_reload_creates_only_missing_bootstrap_entries(server: Agent, folder: Path) -> None:
@@ -62,7 +62,6 @@ def test_reload_creates_only_missing_bootstrap_entries(server: Agent, folder: Pa
     assert call(server, "GET", "config/service-router?filter=Meta.changed==no")[1] == []
 
 
-@only_processes
 def test_intentions_from_an_hcl_file_decide_connections(server: Agent) -> None:
     connection = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
     run(server, "config write", "-", stdin=INTENTIONS)

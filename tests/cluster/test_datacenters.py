@@ -12,8 +12,6 @@ from discovery.model.server_members import LEFT
 
 from .agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 
-pytestmark = pytest.mark.usefixtures("both_back_ends")
-
 FIRST_KEY, SECOND_KEY = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
 

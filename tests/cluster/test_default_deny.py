@@ -1,14 +1,13 @@
 """Requests without a token to a server that has no leader yet, or that has just started, with `default_policy = "deny"`."""
 
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.http.conftest import ROUTES
 
-from .agents import Agent, until
+from .agents import Agent, background, until
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 SETTINGS = f"""
@@ -51,7 +50,7 @@ def request_everything(agent: Agent) -> list[str]:
         status, _, body = agent.status_of(method, f"{path}?stale", b"{}" if method != "GET" else None)
         return "" if status >= 400 or body.strip() in EMPTY else f"{method} {path}: {status} {body!r}"
 
-    with ThreadPoolExecutor(8) as threads:
+    with background(8) as threads:
         return [answer for answer in threads.map(send, REQUESTS) if answer]
 
 
@@ -66,6 +65,7 @@ def test_nothing_is_open_before_there_is_a_leader(agent: Agent) -> None:
     assert [file for file in (agent.data_dir / "services").rglob("*") if file.is_file()] == []
 
 
+@pytest.mark.processes("crashes")
 def test_stored_data_is_closed_from_the_first_response_after_a_start(agent: Agent) -> None:
     agent.flags += ("-bootstrap",)
     agent.start()

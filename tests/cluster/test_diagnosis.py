@@ -101,6 +101,7 @@ def find_cause(agent: Agent, method: str, path: str) -> str:
     return max(parts, key=parts.__getitem__)
 
 
+@pytest.mark.processes("disks", "signals")
 def test_finding_10_all_paths_log_requests_without_tokens(cluster: Cluster) -> None:
     leader = cluster.leader()
     for method, path in (("PUT", "/v1/kv/logged"), ("GET", "/v1/kv/key"), ("GET", "/v1/catalog/services")):
@@ -114,10 +115,12 @@ def test_finding_10_all_paths_log_requests_without_tokens(cluster: Cluster) -> N
     assert "a-secret" not in leader.log()
 
 
+@pytest.mark.processes("disks", "signals")
 def test_finding_10_normal_start_logs_no_error(cluster: Cluster) -> None:
     assert not [line for agent in cluster.agents for line in agent.log().splitlines() if "[ERROR]" in line]
 
 
+@pytest.mark.processes("disks", "signals")
 def test_slow_write_names_the_disk(cluster: Cluster) -> None:
     blocking = send(cluster.leader(), "GET /v1/catalog/nodes?index=999999&wait=1100ms")
     assert find_causes(stalled_disks(*cluster.servers), cluster.agents, "PUT /v1/kv/a", "PUT /v1/kv/b?flags=1") == {"disk"}
@@ -125,6 +128,7 @@ def test_slow_write_names_the_disk(cluster: Cluster) -> None:
     assert "slow request: method=GET path=/v1/catalog/nodes" not in cluster.leader().log()
 
 
+@pytest.mark.processes("disks", "signals")
 def test_slow_write_names_the_followers(cluster: Cluster) -> None:
     assert find_causes(stalled_disks(*cluster.followers()), cluster.agents, "PUT /v1/kv/c") == {"followers"}
 
@@ -134,6 +138,7 @@ def read_stalled_seconds(agent: Agent) -> float:
     return float(sum(gauge["Value"] for gauge in gauges if gauge["Name"].endswith("raft.commit_stalled_seconds")))
 
 
+@pytest.mark.processes("disks", "signals")
 def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster) -> None:
     leader, followers, address = cluster.leader(), cluster.followers(), f"-http-addr={cluster.clients[0].address}:{HTTP_PORT}"
     warning = "no write is committed although followers reply"
@@ -149,10 +154,12 @@ def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster)
     assert "error raft" not in doctor(address)
 
 
+@pytest.mark.processes("disks", "signals")
 def test_slow_write_names_the_leader(cluster: Cluster) -> None:
     assert find_causes(suspended(cluster.leader()), [*cluster.followers(), *cluster.clients], "PUT /v1/kv/d") == {"leader"}
 
 
+@pytest.mark.processes("disks", "signals")
 def test_slow_consistent_read_names_the_followers(cluster: Cluster) -> None:
     leader, cached = cluster.leader(), "GET /v1/catalog/service/consul?consistent"
     finish(send(leader, cached))
@@ -183,6 +190,7 @@ def test_finding_11_restart_leaves_the_service_in_the_catalog(patient_cluster: C
     assert leader.http("GET", "/v1/catalog/service/web")[0]["CreateIndex"] == before["CreateIndex"]
 
 
+@pytest.mark.processes("disks", "signals")
 def test_new_server_reports_its_progress(own_cluster: Cluster, tmp_path: Path) -> None:
     leader = own_cluster.leader()
 
@@ -205,6 +213,7 @@ def test_new_server_reports_its_progress(own_cluster: Cluster, tmp_path: Path) -
         new.kill()
 
 
+@pytest.mark.processes("disks", "signals")
 def test_finding_7_missing_leader_names_the_missing_voters(own_cluster: Cluster) -> None:
     assert len(own_cluster.leader().http("GET", "/v1/operator/autopilot/state")["Voters"]) == 3
     survivor = own_cluster.followers()[0]

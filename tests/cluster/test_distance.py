@@ -21,8 +21,6 @@ from .distance import DelayingProxy
 from .test_tls_agents import SERVER_NAME, files
 from .virtual_agents import current_links
 
-pytestmark = pytest.mark.usefixtures("both_back_ends")
-
 ROUND_TRIP_SECONDS = 0.3
 TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 SETTINGS = f"""

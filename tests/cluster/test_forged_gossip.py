@@ -2,13 +2,12 @@
 
 import shutil
 import socket
-import time
 from collections.abc import Iterator
 
 import msgpack
 import pytest
 
-from .agents import SERF_PORT, Agent, Cluster, running, until
+from .agents import SERF_PORT, Agent, Cluster, running, time_of_day, until
 
 EVIL_ADDRESS = bytes((127, 0, 99, 99))
 HIGHEST_INCARNATION = 2**32 - 1
@@ -60,7 +59,7 @@ def are_all_alive(cluster: Cluster) -> bool:
 def test_forged_leaves_remove_no_voter(cluster: Cluster) -> None:
     leader = cluster.leader()
     before, term = raft_servers(leader), leader.http("GET", "/v1/agent/self")["Stats"]["raft"]["term"]
-    now = int(time.time())
+    now = int(time_of_day())
     for attempt in range(20):
         for target in cluster.servers:
             for victim in cluster.servers:
@@ -82,7 +81,7 @@ def test_service_of_client_returns_after_forged_leave(cluster: Cluster) -> None:
 
     until(is_registered, "the service to be registered")
     for target in (leader, *cluster.followers()):
-        forge_leave(target, client, int(time.time()) + 5000)
+        forge_leave(target, client, int(time_of_day()) + 5000)
         until(lambda: are_all_alive(cluster), "the client to be alive again")
     until(is_registered, "the service to be registered again")
     assert "refuted wrong gossip about this agent" in client.log()
@@ -97,7 +96,7 @@ def test_forged_tags_do_not_remove_service(cluster: Cluster) -> None:
     address = bytes(map(int, client.address.split(".")))
     fields = {"Addr": address, "Port": SERF_PORT, "Meta": b"\xff" + msgpack.packb(tags, use_bin_type=False), "Vsn": VSN}
     for number in range(10):
-        forge(leader, ALIVE, Incarnation=int(time.time()) + 9000 + 10 * number, Node=client.name, **fields)
+        forge(leader, ALIVE, Incarnation=int(time_of_day()) + 9000 + 10 * number, Node=client.name, **fields)
         assert leader.http("GET", "/v1/health/service/db?passing")
     until(lambda: are_all_alive(cluster), "all members to be alive")
     assert leader.http("GET", "/v1/health/service/db?passing")
@@ -110,7 +109,7 @@ def test_deregistered_client_registers_again_after_refuting(cluster: Cluster) ->
     until(lambda: leader.http("GET", "/v1/health/service/api?passing"), "the service to be registered")
     leader.http("PUT", "/v1/catalog/deregister", {"Node": client.name})
     assert leader.http("GET", "/v1/health/service/api") == []
-    forge(leader, DEAD, Incarnation=int(time.time()) + 7000, Node=client.name, From=client.name)
+    forge(leader, DEAD, Incarnation=int(time_of_day()) + 7000, Node=client.name, From=client.name)
     until(lambda: leader.http("GET", "/v1/health/service/api?passing"), "the service to be registered again")
 
 

@@ -3,9 +3,13 @@
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from tests.storage.rig import small_disk
 
 from .agents import Agent, until
+
+pytestmark = pytest.mark.processes("disks")
 
 WEB = {
     "ID": "web",

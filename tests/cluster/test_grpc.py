@@ -13,6 +13,8 @@ from tests.transport.certificates import Authority
 from .agents import Agent
 from .test_tls_agents import certificate_of, files
 
+pytestmark = pytest.mark.processes("other programs")
+
 PLAIN_PORT, TLS_PORT = 8502, 8503
 NAME = "grpc.example"
 NO_PROXY = ("grpc.enable_http_proxy", 0)

@@ -15,6 +15,8 @@ import pytest
 
 from .agents import Agent, until
 
+pytestmark = pytest.mark.processes("other programs")
+
 EXAMPLES = Path(__file__).parents[2] / "config"
 EXAMPLE_SERVERS = '["10.0.0.11", "10.0.0.12", "10.0.0.13"]'
 

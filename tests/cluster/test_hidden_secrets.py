@@ -107,6 +107,7 @@ def test_no_endpoint_log_line_or_metric_shows_a_configured_secret(agent: Agent) 
     assert_hidden(agent.log(), "the log")
 
 
+@pytest.mark.processes("crashes")
 def test_a_failed_start_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
     """Once for a port that is taken, once for a bad definition, once for a bad option beside the secrets."""
     config = next(flag for flag in agent.flags if flag.startswith("-config-file"))
@@ -122,6 +123,7 @@ def test_a_failed_start_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
         assert_hidden(failing.log(), f"the start that failed because of {reason}")
 
 
+@pytest.mark.processes("crashes")
 def test_a_crash_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
     crashing = Agent(tmp_path, "crashing", *agent.flags)
     fault = "from discovery.daemon.agent import Agent; Agent._create_syncer = lambda self: {}[self.options.acl.tokens.default]"

@@ -8,8 +8,6 @@ import pytest
 
 from .agents import SERVER_PORT, Agent, fresh_address, until
 
-pytestmark = pytest.mark.usefixtures("both_back_ends")
-
 FAST = (
     "-retry-interval=1s",
     "-hcl=performance { raft_multiplier = 1 }",
@@ -96,6 +94,8 @@ def test_clusters_stay_apart(start: Start) -> None:
     wait_for_cluster(a, client)
 
     client.kill()
+    # An agent that restarts at once misses no probe of its former cluster, which then still lists it as alive.
+    until(lambda: "c1" not in alive(a), "the former cluster to notice the failure")
     client = start("c1", b.address, address=client.address)
     wait_for_cluster(b, client)
     wait_for_cluster(a)

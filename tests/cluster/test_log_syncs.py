@@ -3,9 +3,13 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.storage.rig import needs_strace
 
 from .agents import Agent
+
+pytestmark = pytest.mark.processes("disks")
 
 WRITES = 30
 

@@ -3,7 +3,11 @@
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from .agents import Agent, Cluster, running, until
+
+pytestmark = pytest.mark.processes("crashes")
 
 
 def finds_ports(agent: Agent, expected: set[int]) -> bool:

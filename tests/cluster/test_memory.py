@@ -13,6 +13,8 @@ from discovery.http.request.read_cache import MAX_ENTRIES
 from .activity import Activity, ProtectedCluster
 from .agents import DNS_PORT, HTTP_PORT, Agent, running, until
 
+pytestmark = pytest.mark.processes("memory")
+
 ATTEMPTS = 8
 """A leak shows in each attempt. First uses also come from timers, such as that of the coordinates, so they can spoil several."""
 CONNECTIONS = 20

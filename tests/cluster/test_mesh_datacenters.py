@@ -11,10 +11,8 @@ import pytest
 
 from discovery.features.mesh.ca.certificates import create_key, create_root
 
-from .agents import Agent, BackEnd, time_of_day, until
+from .agents import Agent, time_of_day, until
 from .test_acl_datacenters import MANAGEMENT, RAFT, call
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 CONFIGURATION = "connect/ca/configuration"
 _numbers = itertools.count()
@@ -75,7 +73,7 @@ def connect_all(*services: Service) -> None:
 
 
 @pytest.fixture(scope="module")
-def servers(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
     tokens = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "replication"))
     acl = f'acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {tokens} }} }}'
     agents = create_servers(tmp_path_factory.mktemp("mesh"), f'-hcl={acl} default_intention_policy = "allow"', "-log-level=trace")

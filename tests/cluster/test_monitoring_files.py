@@ -18,6 +18,8 @@ from tests.transport.peers import find, needs
 from .agents import HTTP_PORT, Cluster, fresh_address, running, until
 from .test_tls_agents import SERVER_NAME, files
 
+pytestmark = pytest.mark.processes("other programs")
+
 FOLDER = Path(__file__).parents[2] / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")

@@ -8,7 +8,6 @@ from . import nemesis
 from .agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from .load import KEYS, KvLoad
 from .nemesis import KEEP_FAILED_SERVERS, TIMEOUT_SECONDS, needs_namespaces, running_on_network
-from .virtual_agents import only_processes
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
@@ -22,7 +21,7 @@ def assert_converged(servers: list[Agent]) -> None:
     assert all(state == states[0] for state in states), states
 
 
-@only_processes
+@pytest.mark.processes("crashes", "signals")
 def test_history_is_linearizable_while_servers_are_killed(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, KEEP_FAILED_SERVERS])) as cluster:
         with KvLoad(cluster.agents, seed=1) as load:

@@ -7,16 +7,14 @@ import pytest
 
 from tests.cli.programs import run_in_process
 
-from .agents import HTTP_PORT, Agent, BackEnd, until
+from .agents import HTTP_PORT, Agent, until
 from .test_acl_api import BEARER, JWT, MANAGEMENT, UNKNOWN, call
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 SETTINGS = 'acl { enabled = true default_policy = "deny" }'
 
 
 @pytest.fixture(scope="module")
-def bootstrapped(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, str]]:
+def bootstrapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, str]]:
     """Return a server, and the text with which it refused a token before the bootstrap."""
     agent = Agent(tmp_path_factory.mktemp("newer"), "s1", "-server", "-bootstrap", f"-hcl={SETTINGS}")
     try:

@@ -6,9 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.cluster.agents import Agent, BackEnd, until
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from tests.cluster.agents import Agent, until
 
 CONFIG = """
 locality { region = "eu" zone = "eu-1" }
@@ -32,7 +30,7 @@ REGISTER = "/v1/agent/service/register"
 
 
 @pytest.fixture(scope="module")
-def agent(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(tmp_path_factory.mktemp("agent"), "dev", "-dev", "-hcl", CONFIG).start()
     try:
         agent.ready()

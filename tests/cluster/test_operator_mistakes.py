@@ -1,14 +1,13 @@
 """Messages that operators get for mistakes in options, certificates and commands."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from discovery.__main__ import main
+from tests.cli import programs
 from tests.transport.certificates import Authority
 
 from .agents import Agent, until
@@ -16,8 +15,8 @@ from .test_tls_agents import HTTPS_PORT, SERVER_NAME, files
 
 
 def run(*arguments: str) -> str:
-    result = subprocess.run([sys.executable, "-m", "discovery", *arguments], capture_output=True, text=True, check=False)
-    return result.stdout + result.stderr
+    result = programs.run(*arguments)
+    return result.out + result.err
 
 
 def run_validate(folder: Path, settings: str) -> int:

@@ -6,9 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from .agents import Agent, BackEnd, until
-
-pytestmark = pytest.mark.usefixtures("both_back_ends")
+from .agents import Agent, until
 
 CONFIG = """
 telemetry { prometheus_retention_time = "1m" }
@@ -18,7 +16,7 @@ HEADER = "X-Discovery-Panic"
 
 
 @pytest.fixture(scope="module")
-def agent(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(tmp_path_factory.mktemp("agent"), "dev", "-dev", "-hcl", CONFIG).start()
     try:
         yield agent.ready()

@@ -18,7 +18,10 @@ from .network import can_create_namespaces
 PRODUCTION_FILE = Path(__file__).parents[1] / "config" / "production.hcl"
 SERVERS, CLIENT = ("10.0.1.10", "10.0.1.11", "10.0.1.12"), "10.0.1.13"
 
-pytestmark = pytest.mark.skipif(not can_create_namespaces(), reason="needs permission to create network namespaces")
+pytestmark = [
+    pytest.mark.processes("memory"),
+    pytest.mark.skipif(not can_create_namespaces(), reason="needs permission to create network namespaces"),
+]
 
 
 @pytest.fixture

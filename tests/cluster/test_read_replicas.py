@@ -1,4 +1,4 @@
-"""Read replicas as real processes: one voter, and two replicas that share a DNS port."""
+"""Read replicas: one voter, and two replicas that share a DNS port."""
 
 import contextlib
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from .agents import DNS_PORT, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
+from .agents import TIMEOUT_SECONDS, Agent, Cluster, current_back_end, fresh_address, running, until
 
 SOURCE_PORTS = 256
 """With so many, the chance that a replica gets less than a quarter of them is below 1e-12."""
@@ -28,7 +28,9 @@ def run_replicas(folder: Path, dns_address: str) -> Iterator[list[Agent]]:
 def query_ttls(address: str, count: int, *, tcp: bool = False) -> list[int]:
     """Return the TTLs in the responses for the voter's name. Each query has its own socket."""
     query = DNSRecord.question("s1.node.consul")
-    responses = (DNSRecord.parse(query.send(address, DNS_PORT, tcp=tcp, timeout=TIMEOUT_SECONDS)) for _ in range(count))
+    responses = (
+        DNSRecord.parse(current_back_end().send_dns(query, address, tcp=tcp, timeout=TIMEOUT_SECONDS)) for _ in range(count)
+    )
     return [record.ttl for response in responses for record in response.rr[:1]]
 
 
@@ -48,7 +50,7 @@ def test_read_replicas_share_dns_port_and_serve_without_leader(tmp_path: Path) -
         until(lambda: list_node_types(voter) == {"s1": ("voter", "leader"), "r1": replica, "r2": replica}, "the replicas")
         tags = replicas[1].http("GET", "/v1/agent/self")["Member"]["Tags"]
         assert (tags["read_replica"], tags["nonvoter"]) == ("1", "1")
-        until(lambda: replicas[0].put("key", b"value"), "a write through a replica")
+        assert replicas[0].put("key", b"value")
         until(lambda: replicas[1].get("key", "&consistent") == b"value", "a consistent read")
         until(lambda: voter.http("GET", "/v1/catalog/node/s1"), "the voter's node")
         index = read_applied_index(voter)

@@ -16,8 +16,6 @@ SLOTS = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "rep
 ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {SLOTS} }} }}'
 WRITE = 'key_prefix "" { policy = "write" }'
 
-pytestmark = pytest.mark.usefixtures("both_back_ends")
-
 
 @contextlib.contextmanager
 def run_datacenters(primary: Agent, secondary: Agent) -> Iterator[tuple[Agent, Agent]]:

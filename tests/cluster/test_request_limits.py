@@ -37,6 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield started
 
 
+@pytest.mark.processes("other programs")
 def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -> None:
     leader = cluster.leader()
     index_before = applied_index(leader)
@@ -47,6 +48,7 @@ def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -
     assert applied_index(leader) - index_before < allowed
 
 
+@pytest.mark.processes("other programs")
 def test_fast_client_cannot_use_up_the_limit_for_all(tmp_path: Path) -> None:
     settings = 'limits { request_limits { mode = "enforcing" write_rate = 40 } }'
     with running(Cluster(tmp_path, 3, flags=[f"-hcl={settings}"])) as cluster:

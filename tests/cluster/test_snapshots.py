@@ -58,6 +58,7 @@ def test_archive_is_restored_through_any_agent_but_not_if_cut_off(cluster: Clust
 
 
 @pytest.mark.parametrize("role", ["leader", "client"])
+@pytest.mark.processes("memory")
 def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, role: str) -> None:
     agent = roles(cluster)[role]
     before = peak_memory(agent)
@@ -72,6 +73,7 @@ def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, r
     assert agent.get("before") == b"1"
 
 
+@pytest.mark.processes("memory")
 def test_large_archive_passes_all_agents_without_much_memory(cluster: Cluster, tmp_path: Path) -> None:
     agents, value = roles(cluster), random.Random(1).randbytes(500_000)
     for number in range(100):

@@ -14,6 +14,8 @@ from tests.features.mesh.xds.proxies import subscribe
 
 from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
+pytestmark = pytest.mark.processes("memory")
+
 LIBRARIES_AT_START = {"hcl", "hpack", "httptools", "msgpack", "msgspec", "multidict", "uvloop"}
 """Each further library delays every start. Consider `tasks.load_module` before adding one."""
 SMALL_LIBRARIES = {"dnslib", "re2"}

@@ -1,15 +1,14 @@
 """Endpoints for the web interface, with access control lists, through a client agent and from another datacenter."""
 
 import contextlib
-import subprocess
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import pytest
 
-from .agents import Agent, until
+from tests.cli import programs
+
+from .agents import Agent, BackEnd, background, until
 from .test_acl_datacenters import MANAGEMENT, RAFT, call
 
 
@@ -74,7 +73,7 @@ def test_reads_show_only_permitted_objects_through_all_agents(agents: Agents) ->
         assert search == {"Matches": [{"Key": "open", "Size": 8, "Excerpt": '"Needle"'}], "Truncated": False}
 
 
-def test_blocking_read_returns_only_changed_rows(agents: Agents) -> None:
+def test_blocking_read_returns_only_changed_rows(agents: Agents, back_end: BackEnd) -> None:
     register(agents, "n1", "unchanged", "passing")
     index = succeed(agents.client, "GET", "internal/ui/service-health")["Index"]
 
@@ -84,10 +83,10 @@ def test_blocking_read_returns_only_changed_rows(agents: Agents) -> None:
         assert not reply["Complete"]
         return [row["Name"] for row in reply["Services"] if row["Name"] != "consul"]
 
-    started = time.monotonic()
+    started = back_end.now()
     idle = succeed(agents.client, "GET", f"internal/ui/service-health?since={index}&index={index}&wait=200ms")
-    assert idle["Index"] > index or time.monotonic() - started >= 0.19, "the read has not waited"
-    with ThreadPoolExecutor() as pool:
+    assert idle["Index"] > index or back_end.now() - started >= 0.19, "the read has not waited"
+    with background() as pool:
         waiting = pool.submit(until, read_names, "a changed row")
         register(agents, "n1", "changed", "critical")
         assert waiting.result() == ["changed"]
@@ -129,7 +128,9 @@ def add_service(agent: Agent, name: str) -> None:
 def test_cli_reaches_an_agent_in_another_datacenter(agents: Agents) -> None:
     def run(command: str, *arguments: str) -> str:
         flags = (f"-http-addr={agents.remote.address}:8500", f"-token={MANAGEMENT}", "-datacenter=dc1", "-node=client")
-        return subprocess.check_output([*agents.remote.program, *command.split(), *flags, *arguments], text=True, timeout=60)
+        result = programs.run(*command.split(), *flags, *arguments)
+        assert result.code == 0, result.err
+        return result.out
 
     add_service(agents.client, "cli")
     assert run("check run", "service:cli").startswith("service:cli: passing")

@@ -5,12 +5,16 @@ import socket
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from discovery.model.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 
 from .agents import SERVER_PORT, Cluster, running, until
 from .bulk_writes import write_many
+
+pytestmark = pytest.mark.processes("memory")
 
 KEYS = 50_000
 STREAMS = 250

@@ -1,6 +1,5 @@
 """Views of a real client agent, with TLS and access control lists."""
 
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from urllib.error import HTTPError
@@ -10,7 +9,7 @@ from dnslib import RCODE
 
 from tests.transport.certificates import Authority
 
-from .agents import Cluster, running, until
+from .agents import Cluster, background, running, until
 from .test_access import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
 from .test_tls_agents import SERVER_NAME, files
 from .watching import read, register, watch_one_change
@@ -28,7 +27,7 @@ def test_view_serves_http_and_dns_until_the_token_or_the_server_is_gone(tmp_path
             f"-hcl=tls {{ internal_rpc {{ {files(authority, authority.issue(agent.name, name))} {VERIFY} }} }}",
         )
     server.flags = (*server.flags, f"-hcl={SERVER_ACL}")
-    with running(cluster), ThreadPoolExecutor() as pool:
+    with running(cluster), background() as pool:
         until(lambda: watch_one_change(client, server, MANAGEMENT) == "streaming", "a change from the view")
         (_, owner), (accessor, secret) = (create_token(server, name, RULES) for name in ("owner", "second"))
         index, _, nodes = read(server, f"token={secret}")

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
 
+pytestmark = pytest.mark.processes("real clock")
+
 WEB_WATCHERS: Final = 150
 """Clients that watch each of the two queries about `web`."""
 OTHER_WATCHERS: Final = 10

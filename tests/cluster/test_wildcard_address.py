@@ -39,6 +39,7 @@ def get_status(host: str, port: int, method: str, path: str) -> int:
 
 
 @pytest.mark.parametrize("client_addr", ["::", "0.0.0.0 ::"])
+@pytest.mark.processes("real clock")
 def test_all_listeners_serve_both_families(tmp_path: Path, client_addr: str) -> None:
     ports = {name: free_port() for name in ("http", "dns", "grpc", "server", "serf_lan", "serf_wan")}
     etcd_port = free_port()

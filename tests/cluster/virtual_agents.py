@@ -30,7 +30,6 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
 from unittest import mock
 
-import pytest
 from dnslib import DNSRecord
 
 from discovery.__main__ import load_schema
@@ -41,6 +40,7 @@ from discovery.daemon import settings
 from discovery.daemon.run import _Process
 from discovery.daemon.server import ServerMode
 from discovery.model.redaction import Redactor
+from discovery.tasks import runtime
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
@@ -50,9 +50,6 @@ from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
 _ROUND_SECONDS: Final = 0.0001
 """Time that passes after each agent with work has had a turn. Gossip would ignore round trips that take no time."""
-
-only_processes = pytest.mark.parametrize("back_end", [None], ids=["processes"], indirect=True)
-"""Mark for a test that always needs real processes, in a file whose other tests use both back ends."""
 
 
 class _Globals(NamedTuple):
@@ -143,6 +140,9 @@ class _VirtualProcess:
         elif self.returncode is None:
             self.loop.call_soon(self.loop.signal_handlers[number])
             self.loop.due = self._back_end.now()
+
+    def poll(self) -> int | None:
+        return self.returncode
 
     def wait(self, timeout: float = math.inf) -> int:
         self._back_end.run_until(lambda: self.returncode is not None, timeout)
@@ -246,7 +246,7 @@ class _Worker(threading.Thread):
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__(daemon=True)
         self._work, self._variables = work, contextvars.copy_context()
-        self._globals = _Globals.read()
+        self._globals, self._runtime = _Globals.read(), runtime.current()
         self._may_run, self._has_stopped = threading.Semaphore(0), threading.Semaphore(0)
         self.is_ready: Callable[[], bool] = lambda: True
         self.deadline = math.inf
@@ -256,7 +256,8 @@ class _Worker(threading.Thread):
     def run(self) -> None:
         self._may_run.acquire()
         try:
-            self._variables.run(self._work)
+            with use_runtime(self._runtime):
+                self._variables.run(self._work)
         finally:
             self.has_ended = True
             self._has_stopped.release()
@@ -472,4 +473,4 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
             remaining = list(back_end.processes)
             for process in remaining:
                 process.kill()
-        assert not remaining, "agents still run; a fixture that starts agents must request `back_end`, and kill them"
+        assert not remaining, "agents still run; a fixture that starts agents must kill them"

@@ -2,9 +2,8 @@
 
 import json
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 
-from .agents import Agent
+from .agents import Agent, background
 
 
 def read(agent: Agent, query: str) -> tuple[int, str, list[str]]:
@@ -22,7 +21,7 @@ def watch_one_change(client: Agent, server: Agent, token: str = "") -> str:
     """Register an instance, assert that a blocking query returns it, and return the backend that has answered."""
     register(server, "first", token)
     index, node = read(client, f"token={token}")[0], f"node-{uuid.uuid4()}"
-    with ThreadPoolExecutor() as pool:
+    with background() as pool:
         waiting = pool.submit(read, client, f"index={index}&token={token}")
         register(server, node, token)
         new_index, backend, nodes = waiting.result()

@@ -15,8 +15,9 @@ import dns.query
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
+from dnslib import DNSRecord
 
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, until
+from tests.cluster.agents import HTTP_PORT, current_back_end, until
 
 from .scenario_files import Json
 
@@ -95,8 +96,12 @@ def query_dns(host: str, name: str, rtype: str, transport: str, edns: int | None
         query = dns.message.make_query(name, rtype, use_edns=0 if edns else False, payload=edns or 0)
         if not rd:
             query.flags &= ~dns.flags.RD
-        send = dns.query.tcp if transport == "tcp" else dns.query.udp
-        reply = send(query, host, timeout=TIMEOUT_SECONDS, port=DNS_PORT, one_rr_per_rrset=True)
+        data = current_back_end().send_dns(
+            DNSRecord.parse(query.to_wire()), host, tcp=transport == "tcp", timeout=TIMEOUT_SECONDS
+        )
+        reply = dns.message.from_wire(bytes(data), one_rr_per_rrset=True)
+        if not query.is_response(reply):
+            raise dns.query.BadResponse
     except (dns.exception.DNSException, OSError, EOFError, ValueError) as err:
         return {"error": type(err).__name__}
 

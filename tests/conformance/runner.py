@@ -4,11 +4,11 @@ import base64
 import json
 import random
 import re
-import threading
-import time
 import uuid
 from typing import Any
 from urllib.parse import quote
+
+from tests.cluster.agents import background, current_back_end
 
 from .client import Server, query_dns
 from .normalizer import Normalizer
@@ -59,7 +59,7 @@ class Runner:
 
     def step(self, step: Json) -> Json:
         """Run one step of any kind."""
-        time.sleep(step.get("sleep", 0))
+        current_back_end().sleep(step.get("sleep", 0))
         if "relate" in step:
             return {"request": f"relate {step['relate']}", "holds": self.relate(step["relate"])}
         if "block" in step:
@@ -70,12 +70,12 @@ class Runner:
         self.values["n"] = step.get("repeat", 1) - 1
         retry = step.get("retry_until")
         limit = max(retry.get("timeout", 0), MIN_RETRY_SECONDS) if retry else 0
-        deadline = time.monotonic() + limit
+        deadline = current_back_end().now() + limit
         while True:
             reply = self.send(step)
-            if not retry or self.holds(retry, reply) or time.monotonic() > deadline:
+            if not retry or self.holds(retry, reply) or current_back_end().now() > deadline:
                 break
-            time.sleep(retry.get("every", 0.1))
+            current_back_end().sleep(retry.get("every", 0.1))
         return self.store(step, reply)
 
     def store(self, step: Json, reply: Json) -> Json:
@@ -171,23 +171,22 @@ class Runner:
 
         def read() -> None:
             result["reply"] = self.send({k: v for k, v in step.items() if k != "during"})
-            result["end"] = time.monotonic()
+            result["end"] = current_back_end().now()
 
         path = self.fill(step["block"])
         wait = re.search(r"[?&]wait=(\d+)(ms|s|m)", path)
         scale = {"ms": 0.001, "s": 1, "m": 60}
         wait_seconds = int(wait[1]) * scale[wait[2]] if wait else 300.0
-        thread = threading.Thread(target=read, daemon=True)
-        begin = time.monotonic()
-        thread.start()
-        time.sleep(step.get("delay", 0.4))
-        first = time.monotonic()
+        begin = current_back_end().now()
+        reading = background().submit(read)
+        current_back_end().sleep(step.get("delay", 0.4))
+        first = current_back_end().now()
         starts, inner = [], []
         for other in step.get("during", []):
-            time.sleep(other.get("sleep", 0))
-            starts.append(time.monotonic())
+            current_back_end().sleep(other.get("sleep", 0))
+            starts.append(current_back_end().now())
             inner.append(self.step({k: v for k, v in other.items() if k != "sleep"}))
-        thread.join()
+        reading.result()
         reply, end = result["reply"], result["end"]
         if end < first:
             released = "at once"
@@ -200,7 +199,7 @@ class Runner:
     def clean(self, steps: list[Json]) -> None:
         """Remove what the scenario created."""
         for step in steps:
-            time.sleep(step.get("sleep", 0))
+            current_back_end().sleep(step.get("sleep", 0))
             self.send(step)
         for area in sorted(self.touched, key=lambda name: (name == "acl", name)):
             self.clean_area(area)

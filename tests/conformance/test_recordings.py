@@ -24,6 +24,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Serv
         yield {name: stack.enter_context(run_server(tmp_path_factory.mktemp(name), name)) for name in SETS}
 
 
+@pytest.mark.usefixtures("both_back_ends")
 @pytest.mark.parametrize(("set_name", "scenario"), CASES)
 def test_responses_differ_from_consul_only_as_intended(servers: dict[str, Server], set_name: str, scenario: Scenario) -> None:
     failure = judge(scenario, check(servers[set_name], scenario))

@@ -13,6 +13,8 @@ from discovery.daemon.memory_limit import RESERVE_BYTES, MemoryLimitMonitor
 from discovery.telemetry.process_memory import read_memory_limit
 from tests.cluster.agents import Agent, until
 
+pytestmark = pytest.mark.processes("memory")
+
 MACHINE_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 

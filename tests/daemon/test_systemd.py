@@ -11,6 +11,8 @@ import pytest
 from discovery.daemon.agent import SystemdNotifier
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent
 
+pytestmark = pytest.mark.processes("other programs")
+
 
 def expect_reload(systemd: socket.socket) -> None:
     assert re.fullmatch(rb"RELOADING=1\nMONOTONIC_USEC=\d+", systemd.recv(100))

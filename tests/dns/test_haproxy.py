@@ -17,6 +17,8 @@ from tests.cluster.agents import DNS_PORT, Agent, Cluster, running, until
 from tests.dns.resolvers import HOST
 from tests.ports import free_port
 
+pytestmark = pytest.mark.processes("other programs")
+
 BACKEND_PORT = 9000
 
 

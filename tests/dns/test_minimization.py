@@ -10,6 +10,8 @@ from tests.cluster.agents import DNS_PORT, Agent, until
 from tests.dns.resolvers import Resolver, StrictUnbound
 from tests.dns.test_resolvers import record_texts, resolve
 
+pytestmark = pytest.mark.processes("other programs")
+
 CONFIG = """
 alt_domain = "alt.example"
 dns_config { soa { min_ttl = 60 } }

@@ -11,6 +11,8 @@ from dnslib import DNSRecord
 
 from tests.cluster.agents import DNS_PORT, Agent, until
 
+pytestmark = pytest.mark.processes("real clock")
+
 OPEN_FILES = 400
 FLOOD_SIZE = 2000
 HOST = "127.0.0.1"

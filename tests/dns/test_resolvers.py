@@ -16,6 +16,8 @@ import pytest
 from tests.cluster.agents import DNS_PORT, Agent, until
 from tests.dns.resolvers import ISOLATED, RESOLVERS, Resolver, SystemdResolved, isolated_test_command
 
+pytestmark = pytest.mark.processes("other programs")
+
 SIZES = (1, 50, 500)
 CONFIG = "dns_config { enable_truncate = true }"
 

@@ -15,6 +15,8 @@ from discovery.model.feature import Feature
 from tests.cluster.agents import Agent, until
 from tests.config.helpers import BASE, load_options
 
+pytestmark = pytest.mark.processes("other programs")
+
 REQUIRED = {name for feature in FEATURES for name in feature.requires}
 PROGRAM = """
 import sys

@@ -1,4 +1,4 @@
-"""Services of a client agent in the catalog of a server, through reloads and restarts. Both agents are processes."""
+"""Services of a client agent in the catalog of a server, through reloads and restarts."""
 
 import json
 import socket
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running, until
 
 
 @pytest.fixture
@@ -21,15 +21,14 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 class Watcher:
-    """Thread that watches a service with blocking queries and records every status of its checks."""
+    """Client that watches a service with blocking queries and records every status of its checks."""
 
     def __init__(self, server: Agent, service: str) -> None:
         self.seen: list[list[str]] = []
         self._server = server
         self._path = f"/v1/health/service/{service}"
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._watch, daemon=True)
-        self._thread.start()
+        self._watching = background().submit(self._watch)
 
     def _watch(self) -> None:
         index = "0"
@@ -40,7 +39,7 @@ class Watcher:
 
     def stop(self) -> list[list[str]]:
         self._stopped.set()
-        self._thread.join()
+        self._watching.result()
         return self.seen
 
 

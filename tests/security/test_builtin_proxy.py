@@ -12,6 +12,8 @@ from tests.features.mesh.proxy.builtin import Host, Proxy, echoes, fresh_port
 from tests.features.mesh.proxy.test_builtin_proxy import create_context
 from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
+pytestmark = pytest.mark.processes("child processes")
+
 TO_API = fresh_port()
 INTENTIONS = "service-intentions"
 ALLOW_WEB = [{"Name": "web", "Action": "allow"}]

@@ -5,7 +5,11 @@ import socket
 import struct
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.agents import HTTP_PORT, run_agent
+
+pytestmark = pytest.mark.processes("signals")
 
 
 def test_reset_connection_does_not_count_as_a_client_of_the_socket_file(tmp_path: Path) -> None:

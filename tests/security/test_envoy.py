@@ -15,7 +15,7 @@ from tests.cluster.agents import Agent, until
 from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, new_port, request
 from tests.transport.peers import needs
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.processes("other programs"), needs("envoy")]
 
 UP, API, DOTTED, EDGE = (new_port() for _ in range(4))
 INTENTIONS = "service-intentions"

@@ -21,6 +21,8 @@ from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, runni
 from tests.features.etcd.helpers import etcdctl
 from tests.features.etcd.test_configuration_file import Member, run_members
 
+pytestmark = pytest.mark.processes("other programs")
+
 ROOT = "--user=root:secret"
 
 

@@ -45,6 +45,7 @@ def test_servers_run_no_external_checks_by_default(dev: bool, tmp_path: Path) ->
     assert not load(FEATURES, Sources(dev=dev, fragments=(fragment,))).options.enable_external_checks
 
 
+@pytest.mark.processes("real clock")
 def test_checks_do_not_reach_local_addresses(
     redirector: tuple[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +82,7 @@ def test_checks_do_not_reach_local_addresses(
 
 
 @pytest.mark.skipif(not can_create_namespaces(), reason="needs network namespaces")
+@pytest.mark.processes("other programs")
 def test_checks_reach_other_hosts_but_no_address_of_their_own(tmp_path: Path) -> None:
     with network(2, "10.0.1.10") as hosts:
         server = Agent(tmp_path, "server", "-dev", ENABLED, address=hosts.addresses[0])

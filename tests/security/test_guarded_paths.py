@@ -231,6 +231,7 @@ async def test_full_disk_loses_events_but_no_responses(start: Start, tmp_path: P
     assert log.error.call_count == 2 * paths.count
 
 
+@pytest.mark.processes("real clock")
 def test_client_agent_blocks_and_records_forwarded_requests(tmp_path: Path) -> None:
     settings = '-hcl=audit { enabled = true } http_config { block_endpoints = ["/v1/kv/secret"] }'
     requests = [("PUT", "a", 200), ("GET", "a", 200), ("GET", "b", 404), ("PUT", "secret", 403), ("GET", "secret", 403)] * 2

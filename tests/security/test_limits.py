@@ -20,7 +20,18 @@ from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.listeners.options import Listener
 from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.cluster.activity import HTTPS_PORT
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import (
+    DNS_PORT,
+    HTTP_PORT,
+    SERVER_PORT,
+    TIMEOUT_SECONDS,
+    Agent,
+    BackEnd,
+    Cluster,
+    fresh_address,
+    running,
+    until,
+)
 from tests.transport.certificates import Authority
 
 MANAGEMENT, READER, WRITER = (str(uuid.uuid4()) for _ in range(3))
@@ -30,7 +41,7 @@ MIB = 2**20
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(back_end: BackEnd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("limits")
     created = Cluster(folder, 1, clients=1)
     authority = Authority(folder)
@@ -44,7 +55,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         if agent in created.servers:
             settings += f'\netcd {{ enabled = true listen_metrics_urls = ["http://{agent.address}:{METRICS_PORT}"] }}'
         agent.flags = (*agent.flags, f"-hcl={settings}")
-        agent.prefix = ["sh", "-c", 'ulimit -n 1024 && exec "$@"', "sh"]
+        if not back_end.is_virtual:
+            agent.prefix = ["sh", "-c", 'ulimit -n 1024 && exec "$@"', "sh"]
     with running(created):
         server = created.servers[0]
         until(lambda: server.http("GET", f"/v1/acl/token/self?token={MANAGEMENT}"), "the management token")
@@ -53,7 +65,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             server.http("PUT", f"/v1/acl/policy?token={MANAGEMENT}", {"Name": policy, "Rules": rules})
             server.http("PUT", f"/v1/acl/token?token={MANAGEMENT}", {"SecretID": secret, "Policies": [{"Name": policy}]})
         for agent in created.agents:
-            until(partial(agent.http, "PUT", f"/v1/kv/ready?token={WRITER}", b"1"), "a write")
+            until(partial(agent.http, "GET", f"/v1/acl/token/self?token={WRITER}"), "the token")
+            assert agent.http("PUT", f"/v1/kv/ready?token={WRITER}", b"1")
         yield created
 
 
@@ -114,6 +127,7 @@ def test_default_limit_for_a_body_is_small(agent: Agent, stack: contextlib.ExitS
 
 
 @pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.processes("memory")
 def test_unfinished_bodies_share_one_budget(agent: Agent, stack: contextlib.ExitStack, is_chunked: bool) -> None:
     before = agent.read_peak_megabytes()
     uploads = [start_upload(stack, agent, f"{BULK}?token={WRITER}", 15 * MIB, is_chunked=is_chunked) for _ in range(24)]
@@ -174,6 +188,7 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
         (SERVER_PORT, 100), (ETCD_PORT, 256), (METRICS_PORT, 64),
     ],
 )  # fmt: skip
+@pytest.mark.processes("memory")
 def test_one_address_cannot_take_all_connections(cluster: Cluster, port: int, limit: int) -> None:
     """The limit of the HTTP port includes the connections that wait for their 429. Those of TLS ports end in the handshake."""
 

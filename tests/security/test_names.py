@@ -2,7 +2,6 @@
 
 import base64
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -10,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, run_agent, running, time_of_day, until
 
 MANAGEMENT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 ACL: Final = f"""
@@ -151,7 +150,7 @@ def test_only_markers_are_stored_under_their_names(cluster: Cluster) -> None:
                 (key, b""),
                 (f"{key}?cas=0", MARKER + b"x"),
                 (f"{key}?acquire={session}", MARKER),
-                (f"{key}?flags={int(time.time() + 86400) * 1000}", MARKER),
+                (f"{key}?flags={int(time_of_day() + 86400) * 1000}", MARKER),
                 (f"{key}/{'x' * 2000}", MARKER),
                 (f"_dismissed/{node.upper()}/marked", MARKER),
             ]:
@@ -164,7 +163,7 @@ def test_only_markers_are_stored_under_their_names(cluster: Cluster) -> None:
 def test_marker_removes_only_the_service_that_its_writer_may_write(cluster: Cluster, way: str) -> None:
     server, client, own, victim = cluster.servers[0], cluster.clients[0], f"own-{way}", f"victim-{way}"
     token, instance = grant(cluster, f"service:{own}:write"), {"Node": client.name, "ServiceID": victim}
-    key, flags = f"_dismissed/{client.name}/{victim}", int(time.time() + 600) * 1000
+    key, flags = f"_dismissed/{client.name}/{victim}", int(time_of_day() + 600) * 1000
     operation = {"Verb": "set", "Key": key, "Flags": flags, "Value": base64.b64encode(MARKER).decode()}
     path, body, status = {
         "endpoint": ("catalog/deregister-everywhere", instance, 200),

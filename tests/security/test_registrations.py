@@ -93,6 +93,7 @@ def test_removal_of_a_service_needs_write_access_to_its_sidecar(target: Target, 
     assert [target.send(f"agent/service/{action}/{action}", token) for token in ("shop", "services")] == [403, 200]
 
 
+@pytest.mark.processes("child processes")
 def test_proxy_that_took_the_id_of_a_later_service_is_not_started_for_it(target: Target) -> None:
     victim = "later"
     proxy = {"DestinationServiceName": "shop", "DestinationServiceID": victim}

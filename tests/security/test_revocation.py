@@ -64,7 +64,8 @@ def run_datacenters(folder: Path) -> Iterator[dict[str, Agent]]:
             stack.callback(agent.kill)
             agent.start()
         for agent in agents:
-            until(partial(succeeds, agent, "PUT", "kv/a", MANAGEMENT), f"{agent.name} to accept the management token")
+            until(partial(succeeds, agent, "GET", "acl/token/self", MANAGEMENT), f"{agent.name} to accept the management token")
+            assert succeeds(agent, "PUT", "kv/a", MANAGEMENT)
         yield {agent.name: agent for agent in agents}
 
 
@@ -183,7 +184,8 @@ def test_restarted_server_without_a_leader_refuses_a_deleted_token(tmp_path: Pat
     flags = (configure(), PRIMARY, '-hcl=raft_snapshot_threshold = 20 raft_snapshot_interval = "1s"', RAFT)
     with running(Cluster(tmp_path, 2, flags=flags)) as cluster:
         server, other = cluster.servers
-        until(partial(succeeds, server, "PUT", "kv/a", MANAGEMENT), "the management token")
+        until(partial(succeeds, server, "GET", "acl/token/self", MANAGEMENT), "the management token")
+        assert succeeds(server, "PUT", "kv/a", MANAGEMENT)
         token = call(server, "PUT", "acl/token", ALL)[1]
         secret = token["SecretID"]
 

@@ -35,7 +35,8 @@ def start(agent: Agent) -> None:
         agent.start()
     finally:
         os.umask(previous)
-    until(partial(succeeds, agent, "PUT", "kv/public/a", MANAGEMENT), "the management token")
+    until(partial(succeeds, agent, "GET", "acl/token/self", MANAGEMENT), "the management token")
+    assert succeeds(agent, "PUT", "kv/public/a", MANAGEMENT)
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,8 @@ from discovery.transport.rpc.client import RpcError
 from tests.cluster.agents import Agent, Cluster, running
 from tests.transport.rpc.helpers import open_pool
 
+pytestmark = pytest.mark.processes("real clock")
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from discovery.cli.commands.services_zombies import CriticalCheck, find_critical_checks, find_zombies, update_first_seen
-from tests.cli.programs import FakeAgent, run, start
-from tests.cluster.agents import Agent, until
+from tests.cli.programs import FakeAgent, run
+from tests.cluster.agents import Agent, background, until
 
 
 def entry(service: str, service_id: str, node: str, address: str, port: int, *checks: tuple[str, str]) -> dict[str, Any]:
@@ -127,11 +127,11 @@ def test_drain_removes_instances_then_deregisters_them(agent: Agent, address: st
     for service_id in ("w1", "w2"):
         agent.http("PUT", "/v1/agent/service/register", {"ID": service_id, "Name": "web", "Port": 80})
     until(lambda: list_passing(agent, "web") == ["w1", "w2"], "both instances")
-    process = start("services", "drain", *order, address=address)
+    draining = background().submit(run, "services", "drain", *order, address=address)
     until(lambda: list_passing(agent, "web") == [], "both instances to be out of use")
     assert not agent.dns("web.service.consul").rr
-    out, err = process.communicate(timeout=30)
-    assert (process.returncode, err) == (0, "")
+    code, out, err = draining.result(30)
+    assert (code, err) == (0, "")
     assert out.splitlines()[-2:] == ["Deregistered service: w1", "Deregistered service: w2"]
     assert agent.http("GET", "/v1/agent/services") == {}
     unknown = run("services", "drain", "web", address=address)

@@ -17,6 +17,8 @@ from tests.cli.programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment,
 from tests.cluster.agents import Agent, until
 from tests.transport.peers import find, needs
 
+pytestmark = pytest.mark.processes("child processes")
+
 
 def list_pairs(agent: Agent, prefix: str) -> list[dict[str, Any]]:
     status, _, body = agent.status_of("GET", f"/v1/kv/{prefix}?recurse")
@@ -241,7 +243,7 @@ def test_lock_is_lost_after_the_configured_retries(fake_agent: FakeAgent) -> Non
     ):
         fake_agent.set_response(line, response)
     fake_agent.set_response("GET /v1/kv/p/.lock?consistent=", b"rpc error", 500)
-    result = fake_agent.run("lock", "-monitor-retry=1", "p", "sleep 1000")
+    result = run("lock", "-monitor-retry=1", "p", "sleep 1000", address=fake_agent.address)
     assert result == (1, "", "Error running handler: signal: terminated\n")
     assert fake_agent.request_lines.count("GET /v1/kv/p/.lock?consistent=") == 2
 

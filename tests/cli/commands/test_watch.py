@@ -12,6 +12,8 @@ import pytest
 from tests.cli.programs import TIMEOUT_SECONDS, FakeAgent, run, start
 from tests.cluster.agents import Agent, until
 
+pytestmark = pytest.mark.processes("child processes")
+
 PAIR = {"LockIndex": 0, "Key": "a", "Flags": 3, "Value": "eA==", "CreateIndex": 5, "ModifyIndex": 6}
 EXPECTED_PAIR = {"Key": "a", "CreateIndex": 5, "ModifyIndex": 6, "LockIndex": 0, "Flags": 3, "Value": "eA==", "Session": ""}
 

@@ -18,6 +18,7 @@ def read_gauge(agent: Agent, name: str) -> float:
     return next((float(gauge["Value"]) for gauge in gauges if gauge["Name"].endswith(f".backup.{name}")), -1.0)
 
 
+@pytest.mark.processes("child processes")
 def test_follower_recovers_from_failures_and_makes_restorable_backups(tmp_path: Path) -> None:
     directory, copies = tmp_path / "backups", tmp_path / "copies"
     directory.touch()

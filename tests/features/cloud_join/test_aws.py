@@ -14,6 +14,8 @@ from tests.cluster.agents import Agent, until
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance
 from .lookups import find_addresses
 
+pytestmark = pytest.mark.processes("real clock")
+
 ENTRY = {"provider": "aws", "tag_key": "role", "tag_value": "server"}
 KEY = {"access_key_id": "AKIAENTRY", "secret_access_key": SECRET}
 

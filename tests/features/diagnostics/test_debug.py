@@ -13,6 +13,8 @@ import pytest
 from tests.cli.programs import TIMEOUT_SECONDS, run_in_process, start
 from tests.cluster.agents import Agent, fresh_address, until
 
+pytestmark = pytest.mark.processes("child processes", "signals")
+
 TOKEN = "PLANTED-management"
 KEY = base64.b64encode(b"k" * 32).decode()
 CONFIG = {

@@ -19,6 +19,8 @@ from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority
 
+pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.
+
 KEY, OTHER_KEY = (base64.b64encode(letter * 32).decode() for letter in (b"a", b"b"))
 Start = Callable[[Agent], Agent]
 

@@ -12,6 +12,8 @@ import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent, until
 
+pytestmark = pytest.mark.processes("other programs")
+
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:

@@ -81,6 +81,7 @@ def test_critical_service_is_deregistered(server: Agent) -> None:
     until(lambda: not server.http("GET", "/v1/catalog/service/db"), "the removal of the service")
 
 
+@pytest.mark.processes("real clock")
 async def test_probed_node_gets_health_check(server: Agent) -> None:
     try:
         unreachable = PingProbe("127.255.255.255")

@@ -58,7 +58,8 @@ def is_stopped(agent: Agent) -> bool:
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Server that denies everything by default, and has no token for its history."""
     with run_agent(tmp_path_factory.mktemp("history"), "server", *SERVER, HISTORY, ACL) as agent:
-        until(lambda: put(agent, "kv/config/first", b"1"), "the management token")
+        until(lambda: agent.http("GET", "/v1/acl/token/self?token=root"), "the management token")
+        assert put(agent, "kv/config/first", b"1")
         wait_for(agent, "key FROM kv", [("config/first",)])
         wait_for(agent, "count(*) > 0 FROM checks", [(1,)])
         yield agent
@@ -122,6 +123,7 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
         assert not is_stopped(client)
 
 
+@pytest.mark.processes("signals")
 def test_paused_client_records_a_gap_and_refuses_the_rollback(server: Agent, tmp_path: Path) -> None:
     flags = (HISTORY, ACL, '-hcl=acl { tokens { history = "root" } }', f"-retry-join={server.address}")
     with run_agent(tmp_path, "paused", *flags) as client:
@@ -165,6 +167,7 @@ def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
         assert set(select(agent, "reason, tables FROM gaps")) == {("snapshot", "checks catalog"), ("snapshot", "kv")}
 
 
+@pytest.mark.processes("disks")
 def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "100m") as disk:
         agent = Agent(disk, "server", *SERVER, HISTORY)
@@ -201,6 +204,7 @@ def test_development_mode_leaves_no_file(tmp_path: Path) -> None:
         assert not list(tmp_path.rglob("history.db*"))
 
 
+@pytest.mark.processes("crashes")
 def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) -> None:
     """The leader is killed and restarted, and so is a client. All agents record."""
     with running(Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, HISTORY, "-log-level=info"])) as cluster:

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 
+pytestmark = pytest.mark.processes("other programs")
+
 TOKEN = "0b0f3f5e-6c1d-4f55-9a53-2f6e0c7d9a11"
 FLAGS = (
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{TOKEN}" agent = "{TOKEN}" }} }}',

@@ -15,6 +15,8 @@ import pytest
 from discovery.model.watches import WATCH_TYPES
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
 
+pytestmark = pytest.mark.processes("child processes")
+
 TOKEN = "management-secret"
 
 

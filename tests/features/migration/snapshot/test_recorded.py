@@ -5,11 +5,14 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
 from cryptography import x509
 
 from tests.cluster.agents import Agent, Cluster, running, until
 
 from .archives import PLAIN, PROTECTED
+
+pytestmark = pytest.mark.processes("other programs")
 
 MANAGEMENT_TOKEN = "00000000-0000-4000-8000-0000000000aa"
 APP_TOKEN = "0b000000-0000-4000-8000-000000000001"
