@@ -525,7 +525,7 @@ class Replica:
             self._raft.bootstrap(configuration)
         except RaftError as error:
             raise RequestFailed(str(error)) from None
-        self._raft.report_new_cluster(time.monotonic())
+        self._raft.report_new_cluster(runtime.monotonic())
         self._schedule()
 
     async def change_members(self, change: ConfigurationChange) -> None:
