@@ -81,5 +81,6 @@ def test_finding_12_command_without_certificate_learns_the_reason(server: Agent,
     assert find_events(server, "no certificate")[0]["@level"] == "warn"
 
 
+@pytest.mark.processes("child processes")
 def test_finding_12_help_shows_defaults() -> None:
     assert "(default 365)" in run("tls", "cert", "create", "-h")

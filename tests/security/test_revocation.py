@@ -64,8 +64,7 @@ def run_datacenters(folder: Path) -> Iterator[dict[str, Agent]]:
             stack.callback(agent.kill)
             agent.start()
         for agent in agents:
-            until(partial(succeeds, agent, "GET", "acl/token/self", MANAGEMENT), f"{agent.name} to accept the management token")
-            assert succeeds(agent, "PUT", "kv/a", MANAGEMENT)
+            until(partial(succeeds, agent, "PUT", "kv/a", MANAGEMENT), f"{agent.name} to accept the management token")
         yield {agent.name: agent for agent in agents}
 
 
