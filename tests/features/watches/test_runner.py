@@ -28,6 +28,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     agent = Agent(folder, "watching", "-dev", f"-config-dir={folder}")
     try:
         agent.start().ready()
+        assert put(agent, "kv/ready", b"") == 200
         yield agent
         assert "Traceback" not in agent.log()
     finally:
