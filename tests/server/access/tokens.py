@@ -45,7 +45,7 @@ class Tokens:
 
     async def grant(self, secret: str, *permissions: str) -> str:
         """Create or change a token. Permissions are written as `service:read:web`; `web*` is a prefix and the default is `*`."""
-        await self.set_rules(secret, "\n".join(map(_to_rule, permissions)))
+        await self.set_rules(secret, "\n".join(map(to_rule, permissions)))
         return secret
 
     async def set_rules(self, secret: str, rules: str) -> None:
@@ -62,7 +62,7 @@ class Tokens:
             raise result
 
 
-def _to_rule(permission: str) -> str:
+def to_rule(permission: str) -> str:
     resource, access, name = (*permission.split(":", 2), "*")[:3]
     if resource in UNNAMED:
         return f'{resource} = "{access}"'
