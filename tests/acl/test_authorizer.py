@@ -4,12 +4,14 @@ Set ACL_RULE_SETS=100000 for a longer run.
 """
 
 import os
+from itertools import permutations, product
 from random import Random
 
 import pytest
 
-from discovery.acl.authorizer import RESOURCES, Authorizer
+from discovery.acl.authorizer import RESOURCES, Authorizer, matches_pattern
 from discovery.acl.authorizer_cache import AuthorizerCache
+from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.permissions import ACL, INTENTION, KEY, KEYRING, MESH, NODE, OPERATOR, SERVICE, Access
 from discovery.acl.rules import InvalidRules, parse
 
@@ -110,3 +112,58 @@ def test_stored_policy_with_unknown_resource_keeps_its_other_rules() -> None:
 def test_unreadable_policy_raises() -> None:
     with pytest.raises(InvalidRules):
         AuthorizerCache(allow_by_default=True).get(["key {"])
+
+
+def test_patterns_match_like_regular_expressions() -> None:
+    patterns = ("*", "a*", "*a", "a*a", "ab*ba", "*a*", "a*a*a", "*a*b*", "*ab*ba*", "*a*a*a*")
+    names = ["".join(letters) for length in range(6) for letters in product("ab", repeat=length)]
+    for pattern, name in product(patterns, names):
+        assert matches_pattern(name, pattern) is bool(reference.to_regex(pattern).fullmatch(name)), (pattern, name)
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        ([('key_match "a*"', "deny"), ('key_match "ab*"', "write")], WRITE),
+        ([('key_match "*b***"', "write"), ('key_match "a*c"', "read")], READ),
+        ([('key_match "a*"', "deny"), ('key_match "*c"', "write")], Access.DENY),
+        ([('key_match "a*"', "read"), ('key_match "*c"', "write")], WRITE),
+        ([('key_match "abc*"', "write"), ('key_prefix ""', "read")], READ),
+    ],
+)
+def test_most_specific_pattern_decides_unless_a_prefix_matches(rules: list[tuple[str, str]], expected: Access) -> None:
+    for order in permutations(rules):
+        compiled = authorizer("\n".join(f'{header} {{ policy = "{access}" }}' for header, access in order))
+        assert [compiled.allows(KEY, access, "abc") for access in (READ, WRITE)] == [expected >= READ, expected >= WRITE]
+
+
+def test_other_spelling_does_not_avoid_a_rule_for_intentions() -> None:
+    compiled = authorizer('service_prefix "" { policy = "read" } service "web" { policy = "read" intentions = "deny" }')
+    assert [compiled.allows(INTENTION, READ, name) for name in ("web", "WEB", "db")] == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("header", "is_allowed"),
+    [
+        *((header, True) for header in ('key_prefix "a"', 'key_prefix "a/b"', 'key "a/b"', 'key_match "*z"')),
+        *((header, False) for header in ('key_prefix "b"', 'key "a"')),
+    ],
+)
+def test_part_of_a_tree_needs_a_rule_that_can_match_below_it(header: str, is_allowed: bool) -> None:
+    compiled = authorizer(f'{header} {{ policy = "read" }}')
+    assert (compiled.allows_part_of_tree(READ, "a/"), compiled.allows_part_of_tree(WRITE, "a/")) == (is_allowed, False)
+    assert (compiled.allows_any(READ), compiled.allows_any(WRITE), compiled.allows_any(READ, [NODE])) == (True, False, False)
+
+
+@pytest.mark.parametrize("default", [False, True])
+def test_default_policy_decides_about_connections(default: bool) -> None:
+    assert authorizer("", allow_by_default=default).connects_by_default is default
+
+
+def test_authorizers_that_can_decide_differently_have_different_keys() -> None:
+    """Caches share results by this key. The last two sets of policies differ only in where a comment ends."""
+    a, b = (f'key "{name}" {{ policy = "read" }}' for name in "ab")
+    policies = [[], [a], [b], [a, b], ["#", a], [f"#{a}"]]
+    compiled = [AuthorizerCache(allow_by_default=default).get(texts) for default in (False, True) for texts in policies]
+    compiled += [ReportingAuthorizer(compiled[0], accessor, DecisionLog(lambda: 0)) for accessor in ("first", "second")]
+    assert len({each.key for each in compiled}) == len(compiled)

@@ -1,5 +1,7 @@
 """Permissions of built-in policies and of identities."""
 
+from typing import Any
+
 import pytest
 
 from discovery.acl.authorizer import Authorizer
@@ -9,12 +11,13 @@ from discovery.acl.identities import (
     TEMPLATES,
     agent_recovery_rules,
     check_identities,
+    has_service_identity,
     identity_rules,
 )
 from discovery.acl.permissions import ACL, AGENT, INTENTION, KEY, NODE, OPERATOR, SERVICE, SESSION, Access
 from discovery.acl.rules import parse
-from discovery.model.acl import AclToken, NodeIdentity, ServiceIdentity, TemplatedPolicy, TemplateVariables
-from discovery.model.errors import RequestFailed
+from discovery.model.acl import AclRole, AclToken, NodeIdentity, ServiceIdentity, TemplatedPolicy, TemplateVariables
+from discovery.model.errors import InvalidRequest, RequestFailed
 
 
 def authorizer(*texts: str) -> Authorizer:
@@ -123,3 +126,40 @@ def test_invalid_identity_is_refused(fields: dict, message: str) -> None:
     with pytest.raises(RequestFailed) as error:
         check_identities(token, "token", is_local=True)
     assert error.value.text.startswith(message)
+
+
+def with_template(template: str, name: str | None = "web", **fields: Any) -> AclRole:
+    variables = None if name is None else TemplateVariables(name)
+    return AclRole(templated_policies=[TemplatedPolicy(template, variables, **fields)])
+
+
+@pytest.mark.parametrize(
+    ("role", "applies", "is_web"),
+    [
+        (with_template("builtin/service"), True, True),
+        (with_template("builtin/service", datacenters=["dc2"]), False, True),
+        (with_template("builtin/service", "db", datacenters=["dc2", "dc1"]), True, False),
+        (with_template("builtin/node"), True, False),
+        (with_template("builtin/of-a-later-release"), False, False),
+        (AclRole(service_identities=[ServiceIdentity("web")]), True, True),
+        (AclRole(service_identities=[ServiceIdentity("db")]), True, False),
+    ],
+)
+def test_identity_applies_only_to_its_datacenters_and_its_service(role: AclRole, applies: bool, is_web: bool) -> None:
+    assert (bool(list(identity_rules(role, "dc1"))), has_service_identity(role, "web")) == (applies, is_web)
+
+
+@pytest.mark.parametrize(
+    ("role", "problem"),
+    [
+        (with_template("builtin/none"), "no such"),
+        (with_template("builtin/service", None), "name is required"),
+        (with_template("builtin/service", 'a" {'), "validation error"),
+        (with_template("builtin/node", "A*"), "validation error"),
+    ],
+)
+def test_template_needs_a_valid_name(role: AclRole, problem: str) -> None:
+    with pytest.raises(InvalidRequest, match=problem):
+        check_identities(role, "role")
+    for valid in (with_template("builtin/service"), with_template("builtin/dns", None)):
+        check_identities(valid, "role")

@@ -1,9 +1,11 @@
 """Errors for missing permissions."""
 
+from typing import Any
+
 import pytest
 
 from discovery.acl.authorizer import Authorizer
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, PermissionDenied
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, PermissionDenied, TokenUnknown, is_refusal
 from discovery.acl.permissions import (
     ACL,
     AGENT,
@@ -19,6 +21,10 @@ from discovery.acl.permissions import (
     Permission,
 )
 from discovery.acl.rules import parse
+from discovery.acl.sharing import is_decided_locally
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.requests import Request
 
 WRITE = Access.WRITE
 
@@ -72,3 +78,36 @@ def test_suggested_rule_grants_the_permission(resource: str, name: str, access: 
 def test_suggested_rule_for_a_tree_is_a_prefix() -> None:
     error = identity().denial(Permission(KEY, WRITE, "t", is_prefix=True))
     assert error.text.endswith('lacks permission \'key:write\' on "t" (grant it with: key_prefix "t" { policy = "write" })')
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (TokenUnknown(), True),
+        (RequestFailed("rpc error: Permission denied"), True),
+        (RequestFailed("No cluster leader"), False),
+        (InvalidRequest('unknown key "Permission denied"'), False),
+    ],
+)
+def test_refusal_is_recognized_by_its_text_unless_it_repeats_input(error: DiscoveryError, expected: bool) -> None:
+    assert is_refusal(error) is expected
+
+
+@pytest.mark.parametrize("requested", ["", "other", "secret"])
+def test_refusal_contains_a_stored_name_only_if_it_was_requested(requested: str) -> None:
+    with pytest.raises(PermissionDenied) as raised:
+        Identity(Authorizer([], allow_by_default=False, key=""), "a").require_stored(KEY, Access.READ, "secret", requested)
+    assert ("secret" in raised.value.text) is (requested == "secret")
+
+
+@pytest.mark.parametrize(
+    ("method", "datacenter", "expected"),
+    [
+        (methods.KVS_GET, "", True),
+        (methods.KVS_GET, "dc1", True),
+        (methods.KVS_GET, "dc2", False),
+        (methods.PREPARED_QUERY_EXECUTE, "dc1", False),
+    ],
+)
+def test_identity_decides_alone_only_in_its_own_datacenter(method: Any, datacenter: str, expected: bool) -> None:
+    assert is_decided_locally(method, Request(datacenter=datacenter), "dc1") is expected

@@ -1,0 +1,34 @@
+"""Values that follow from the settings of the access control lists."""
+
+from typing import Any
+
+import pytest
+
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.settings import AccessOptions, TokenSlots
+
+
+@pytest.mark.parametrize(
+    ("slots", "expected"),
+    [
+        ("default", "default default default default"),
+        ("default agent", "agent default default agent"),
+        ("default agent config_file_service_registration dns history", "agent config_file_service_registration dns history"),
+    ],
+)
+def test_each_purpose_uses_its_own_token_before_the_default(slots: str, expected: str) -> None:
+    tokens = TokenSlots(**{slot: slot for slot in slots.split()})
+    assert [tokens.node_token, tokens.file_token, tokens.dns_token, tokens.history_token] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, False), ({"down_policy": "deny"}, True), ({"down_policy": "deny", "report_only": True}, False)]
+)
+def test_outage_ends_permissions_only_if_they_are_enforced(options: Any, expected: bool) -> None:
+    assert AccessOptions(**options).denies_in_outage is expected
+
+
+@pytest.mark.parametrize(("policy", "expected"), [("", [False, True]), ("allow", [True, True]), ("deny", [False, False])])
+def test_default_for_intentions_overrides_the_default_policy(policy: str, expected: list[bool]) -> None:
+    authorizers = [Authorizer([], allow_by_default=default, key="") for default in (False, True)]
+    assert list(map(AccessOptions(default_intention_policy=policy).connects_by_default, authorizers)) == expected
