@@ -1,11 +1,15 @@
 """KV entries: conditional writes, lists, trees and indexes (reference: HTTP API 2, 1.9)."""
 
+from itertools import islice
+
 import pytest
 
 from discovery.model import commands as c
+from discovery.state import graveyard, kv
+from discovery.state.chunks import join_result
 from discovery.state.tables import MIN_INDEX
 
-from .store_helpers import StoreHarness
+from .store_helpers import StoreHarness, encode_snapshot, kv_op
 
 
 @pytest.fixture
@@ -192,3 +196,74 @@ def test_tombstones_are_reaped_up_to_an_index(harness: StoreHarness) -> None:
     assert not harness.store.has_tombstones(harness.store.index)
     assert harness.store.kv.list_under("d/").index == harness.store.kv.get("d/a").index == MIN_INDEX
     assert harness.store.kv.list_under("").index == 6
+
+
+@pytest.mark.parametrize(
+    ("prefix", "separator", "expected"), [("", "/", "/ a a/ ab"), ("a", "/", "a a/ ab"), ("a", "", "a a/1 a/2 ab")]
+)
+def test_reads_in_chunks_equal_those_at_once(harness: StoreHarness, prefix: str, separator: str, expected: str) -> None:
+    for key in ("/1", "/2", "a", "a/1", "a/2", "ab"):
+        harness.set(key)
+    store = harness.store.kv
+    keys = store.keys(prefix, separator)
+    assert keys.value == expected.split()
+    assert join_result(store.keys_in_chunks(prefix, separator)) == keys
+    assert join_result(store.list_in_chunks(prefix)) == store.list_under(prefix)
+    assert (store.read_index(prefix).index, store.read_index(prefix).topics) == (keys.index, keys.topics)
+
+
+@pytest.mark.parametrize("last", [c.KV("set", "a/b/1", b"new"), c.KV("delete", "a/b/1"), c.KV("delete-tree", "a/")])
+@pytest.mark.parametrize("steps_before", [None, 0, 1])
+@pytest.mark.parametrize("large_tree", [1, 10])
+def test_index_of_a_prefix_is_that_of_its_last_change(
+    harness: StoreHarness, monkeypatch: pytest.MonkeyPatch, last: c.KV, steps_before: int | None, large_tree: int
+) -> None:
+    """The change precedes the computation in steps, interrupts it, or follows it (None). Source: the module's docstring."""
+    monkeypatch.setattr(kv, "LARGE_TREE", large_tree)
+    monkeypatch.setattr(graveyard, "LARGE_TREE", large_tree)
+    for key in ("a/b/1", "a/b/2", "a/b/3"):
+        harness.set(key)
+    harness.delete("a/b/3")
+    steps = harness.store.kv.compute_index("a/b/")
+    list(islice(steps, steps_before))
+    harness.apply(last)
+    index = harness.store.index
+    harness.set("other")
+    list(steps)
+    for store in (harness.store, restore(harness).store):
+        assert [store.kv.keys("a/b/", "").index, store.kv.get("a/b/1").index, store.kv.get("b").index] == [
+            index,
+            index,
+            MIN_INDEX,
+        ]
+
+
+def restore(harness: StoreHarness) -> StoreHarness:
+    restored = StoreHarness()
+    restored.store.restore([encode_snapshot(harness.store)])
+    return restored
+
+
+def test_failed_transaction_restores_indexes_and_tombstones(harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(graveyard, "LARGE_TREE", 0)
+    harness.set("a/1")
+    harness.delete_tree("a/")
+    harness.set("a/2")
+    assert harness.store.kv.keys("a/", "").index == 3
+    for op in (kv_op("set", "a/1"), kv_op("delete-tree", "a/")):
+        assert harness.txn(op, kv_op("get", "missing")).errors
+        assert (harness.store.kv.keys("a/", "").index, harness.store.kv.get("a/1").index) == (3, 2)
+
+
+@pytest.mark.parametrize("op", ["delete", "delete-tree"])
+def test_restored_tombstones_are_reaped_in_the_order_of_their_indexes(
+    harness: StoreHarness, monkeypatch: pytest.MonkeyPatch, op: str
+) -> None:
+    monkeypatch.setattr(graveyard, "LARGE_TREE", 0)
+    for key in "ba":
+        harness.set(key)
+        harness.apply(c.KV(op, key))
+    restored = restore(harness)
+    assert [restored.store.has_tombstones(index) for index in (1, 2)] == [False, True]
+    restored.apply(c.ReapTombstones(2))
+    assert [restored.store.kv.get(key).index for key in "ba"] == [MIN_INDEX, 4]

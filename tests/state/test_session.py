@@ -227,3 +227,38 @@ def test_failed_transaction_does_not_destroy_sessions(harness: StoreHarness) -> 
     assert harness.session_ids() == [session_id]
     harness.destroy_session(session_id)
     assert harness.store.take_released_locks() == [("k", 5)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "bound_to", "name", "is_created"),
+    [("session", "a", "a", True), ("session", "a", "b", False), ("session", "", "", False), ("ttl", "a", "a", False)],
+)
+def test_critical_check_admits_only_the_session_that_makes_it_pass(
+    harness: StoreHarness, kind: str, bound_to: str, name: str, is_created: bool
+) -> None:
+    harness.register("n1", check=check("own", m.CRITICAL, type=kind, definition=m.CheckDefinition(session_name=bound_to)))
+    harness.apply(session(1, name=name, node_checks=["own"]))
+    assert harness.session_ids() == [uuid(1)] * is_created
+
+
+def test_sessions_are_found_by_their_ids_in_any_spelling(harness: StoreHarness) -> None:
+    ids = [f"{letter}{uuid(1)[1:]}" for letter in "abc"]
+    for session_id in ids:
+        harness.apply(session(id=session_id, node_checks=None))
+    found = harness.store.sessions.find_many([ids[2].upper(), uuid(9), ids[0]])
+    assert [(each.id, each.modify_index) for each in found.value] == [(ids[0], found.index - 2), (ids[2], found.index)]
+
+
+def test_same_value_resets_the_lock_index(harness: StoreHarness) -> None:
+    harness.lock("k", harness.create_session(), b"v")
+    harness.set("k", b"v")
+    assert (harness.entry("k").lock_index, harness.entry("k").modify_index) == (0, harness.store.index)
+
+
+def test_restored_lock_ends_with_its_session(harness: StoreHarness) -> None:
+    harness.lock("k", harness.create_session())
+    restored = StoreHarness()
+    restored.store.restore(harness.store.capture().chunks())
+    assert list(restored.store.kv.iterate_locks()) == [("k", uuid(1))]
+    restored.destroy_session(uuid(1))
+    assert restored.entry("k").session == ""

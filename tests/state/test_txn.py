@@ -363,3 +363,17 @@ def test_read_only_transaction_refuses_writes(harness: StoreHarness, op: TxnOp, 
     errors = harness.store.txn_read_in_chunks([op]).to_response().errors
     assert [error.what for error in errors or ()] == [text]
     assert encode_snapshot(harness.store) == before
+
+
+def test_each_operation_on_a_key_has_its_result(harness: StoreHarness) -> None:
+    assert entries(harness.txn(kv_op("get", "d/b"), kv_op("set", "new"), kv_op("get", "k"))) == [
+        ("d/b", b"2"),
+        ("new", None),
+        ("k", b"1"),
+    ]
+
+
+def test_given_ids_and_datacenter_take_precedence_over_defaults(harness: StoreHarness) -> None:
+    named = r.TxnOp(check=r.TxnCheckOp("set", m.HealthCheck(node="n2", check_id="id", name="name", status=m.PASSING)))
+    results: Any = harness.txn(node_op("set", "n2", datacenter="dc2"), service_op("set", "n2", id="id"), named).results
+    assert (results[0].node.datacenter, results[1].service.id, results[2].check.check_id) == ("dc2", "id", "id")

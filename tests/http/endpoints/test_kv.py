@@ -182,3 +182,30 @@ async def test_long_key_is_accepted(api: ApiHarness) -> None:
     key = "k" * 40_000
     assert (await api.put(f"/v1/kv/{key}", b"v")).status == 200
     assert api.delegate.last_request.dir_ent.key == key
+
+
+@pytest.mark.parametrize(
+    ("verb", "target", "operation", "key"),
+    [
+        ("PUT", "a?flags=1&", "set", "a"),
+        ("DELETE", "a?", "delete", "a"),
+        ("DELETE", "a?cas=3&", "delete-cas", "a"),
+        ("DELETE", "a/?recurse&", "delete-tree", "a/"),
+        ("DELETE", "?recurse&", "delete-tree", ""),
+    ],
+)
+async def test_write_names_its_key_token_and_datacenter(
+    api: ApiHarness, verb: str, target: str, operation: str, key: str
+) -> None:
+    await (await api.connect()).request(verb, f"/v1/kv/{target}dc=dc2", X_Consul_Token="secret")
+    request = api.delegate.last_request
+    assert (request.op, request.dir_ent.key, request.token, request.datacenter) == (operation, key, "secret", "dc2")
+
+
+async def test_reads_name_their_key_and_separator(api: ApiHarness) -> None:
+    api.delegate.replies[methods.KVS_GET] = IndexedDirEntries(entries=[DirEntry(key="a")], **META)
+    api.delegate.replies[methods.KVS_LIST_KEYS] = IndexedKeyList(**META)
+    response = await api.get("/v1/kv/a?raw")
+    assert (response.status, response.body, api.delegate.last_request.key) == (200, b"", "a")
+    await api.get("/v1/kv/a?keys&separator=-")
+    assert api.delegate.last_request.seperator == "-"

@@ -223,3 +223,10 @@ async def test_too_large_transaction_is_rejected(api: ApiHarness) -> None:
     assert response.status == 413
     assert response.text.startswith("Request body(524289 bytes) too large, max size: 524288 bytes.")
     assert "txn_max_req_len" in response.text
+
+
+@pytest.mark.parametrize(("verb", "path"), [("PUT", "renew"), ("GET", "info")])
+async def test_session_is_named_in_the_fields_of_old_and_new_servers(api: ApiHarness, verb: str, path: str) -> None:
+    api.delegate.replies[methods.SESSION_RENEW] = api.delegate.replies[methods.SESSION_GET] = IndexedSessions(**META)
+    await (await api.connect()).request(verb, f"/v1/session/{path}/id")
+    assert (api.delegate.last_request.session_id, api.delegate.last_request.session) == ("id", "id")
