@@ -21,10 +21,13 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.records import Connect, HealthCheck, NodeService, Proxy
+from discovery.model.records import CheckServiceNode, Connect, HealthCheck, NodeService, Proxy
+from discovery.model.records import Node as CatalogNode
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls, TlsOptions
 from tests.archives import MemorySink, iterate
+from tests.http.identities import FakeIdentities
+from tests.local.helpers import run_ready_tasks
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
 from tests.server.rig import TIMEOUT, Cluster, Node, start_cluster, wait_until
 
@@ -410,3 +413,131 @@ async def test_views_can_be_turned_off(tmp_path: Path) -> None:
         await (await cluster.wait_for_reconciliation()).register("a", "web")
         assert list_nodes(await client.read(WEB, min_query_index=1)) == ["a"]
         assert client.list_views() == []
+
+
+# --- Without a server ---
+
+READER = 'service_prefix "" { policy = "read" }'
+
+
+class Scripted:
+    """Views whose subscriptions get the updates of the test. `""`, `a` and `b` have equal permissions, `other` has none."""
+
+    def __init__(self, *, has_acls: bool = True) -> None:
+        self.identities = FakeIdentities(**{"": READER, "a": READER, "b": READER, "other": ""})
+        self.identities.enabled = has_acls
+        self.subscriptions: list[asyncio.Queue[r.ServiceUpdate]] = []
+        self.views = views.Views(
+            Options(), self._subscribe, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
+        )
+
+    async def _subscribe(self, _request: object, _cursor: str) -> Any:
+        self.subscriptions.append(updates := asyncio.Queue[r.ServiceUpdate]())
+        while True:
+            yield await updates.get()
+
+    async def send(self, index: int, nodes: str = "", **fields: Any) -> None:
+        instances = [CheckServiceNode(node=CatalogNode(node=node), service=NodeService(id="web"), checks=[]) for node in nodes]
+        defaults: Any = {"known_leader": True, "permissions": self.identities.find("a").authorizer.key}
+        self.subscriptions[0].put_nowait(r.ServiceUpdate(index=index, nodes=instances, **defaults | fields))
+        await run_ready_tasks()
+
+    async def read(self, **fields: Any) -> "asyncio.Task[WatchedReply[r.IndexedCheckServiceNodes]]":
+        forward = mock.AsyncMock(return_value=r.IndexedCheckServiceNodes(index=5))
+        request = replace(WEB, **{"token": "a", "min_query_index": 1} | fields)
+        task = asyncio.create_task(self.views.read(request, forward))
+        await run_ready_tasks()
+        return task
+
+    async def find(self, **fields: Any) -> str | None:
+        """Return the nodes that a view answers with at once, or None."""
+        task = await self.read(**fields)
+        task.cancel()
+        return "".join(list_nodes(task.result().reply)) if task.done() and isinstance(task.result().reply, ViewReply) else None
+
+
+@asynccontextmanager
+async def start_scripted(*, has_acls: bool = True, **fields: Any) -> AsyncIterator[Scripted]:
+    """Start a view of the token `a` with the nodes x and z at the index 5."""
+    scripted = Scripted(has_acls=has_acls)
+    first = await scripted.read(**fields)
+    await scripted.send(5, "zx", is_snapshot=True)
+    assert list_nodes((await first).reply) == ["x", "z"]
+    yield scripted
+    await scripted.views.close()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_shared"),
+    [
+        *(({}, fields, True) for fields in ({"token": "b"}, {"datacenter": "dc1"}, {"min_query_index": 0, "allow_stale": True})),
+        *(({}, {"token": token}, False) for token in ("other", "", "unknown")),
+        *(({}, {name: True}, False) for name in ("connect", "ingress", "require_consistent", "with_times")),
+        *(({}, fields, False) for fields in ({"service_name": "WEB"}, {"service_address": "::1"}, {"min_query_index": 0})),
+        ({"has_acls": False}, {"token": "b"}, False),
+        ({"datacenter": "dc2"}, {"datacenter": "dc2"}, True),
+        ({"datacenter": "dc2"}, {"datacenter": "dc3"}, False),
+        ({"datacenter": "dc2"}, {"datacenter": "dc2", "token": "b"}, False),
+        ({"datacenter": "dc2"}, {"datacenter": "dc2", "min_query_index": 0, "allow_stale": True}, False),
+    ],
+)
+async def test_scripted_view_answers_only_requests_with_the_same_result(first: Any, second: Any, is_shared: bool) -> None:
+    async with start_scripted(**first) as scripted:
+        assert await scripted.find(**second) == ("xz" if is_shared else None)
+
+
+@pytest.mark.parametrize(
+    ("index", "nodes", "update", "query", "expected"),
+    [
+        (6, "Yz", {}, {}, "xYz"),
+        (6, "", {"removed": [("x", "web"), ("y", "web")]}, {}, "z"),
+        (6, "X", {}, {}, "Xz"),
+        (6, "y", {"is_snapshot": True}, {}, "y"),
+        (6, "", {"is_snapshot": True}, {}, ""),
+        (5, "xz", {"is_snapshot": True}, {}, "xz"),
+        (5, "x", {"is_snapshot": True}, {}, None),
+        (4, "", {}, {}, None),
+        (5, "", {"known_leader": False}, {}, None),
+        (5, "", {"last_contact": 1999 * MILLISECOND}, {}, "xz"),
+        (5, "", {"last_contact": 2000 * MILLISECOND}, {}, None),
+        (5, "", {"known_leader": False}, {"allow_stale": True}, "xz"),
+        (5, "", {"permissions": "new"}, {}, "xz"),
+        (5, "", {"permissions": "new"}, {"token": "b"}, None),
+        (5, "", {"permissions": "new"}, {"tag_filter": True}, None),
+        (5, "", {"permissions": "new"}, {"node_meta_filters": {"a": "b"}}, None),
+    ],
+)
+async def test_scripted_update_decides_what_a_view_answers(
+    index: int, nodes: str, update: Any, query: Any, expected: Any
+) -> None:
+    async with start_scripted() as scripted:
+        await scripted.send(index, nodes, **update)
+        assert await scripted.find(**query) == expected
+
+
+@pytest.mark.parametrize("rules", [READER, "", None])
+async def test_scripted_change_reaches_a_waiting_token_only_with_its_permissions(rules: str | None) -> None:
+    async with start_scripted() as scripted:
+        waiting = await scripted.read(token="b", min_query_index=5)
+        scripted.identities.rules = {"a": READER} if rules is None else {"a": READER, "b": rules}
+        await scripted.send(6, "y")
+        assert list_nodes((await waiting).reply) == (["x", "y", "z"] if rules else [])
+
+
+@pytest.mark.parametrize(("token", "is_narrowed", "expected"), [("a", False, False), ("a", True, True), ("", True, False)])
+async def test_scripted_view_confirms_no_guess(token: str, is_narrowed: bool, expected: bool) -> None:
+    async with start_scripted(token=token) as scripted:
+        watched = await (await scripted.read(token=token, tag_filter=is_narrowed))
+        assert watched.reply.results_filtered_by_acls is expected
+        await scripted.send(5, results_filtered_by_acls=True)
+        assert watched.watch is not None
+        assert watched.watch.fired
+        assert (await (await scripted.read(token=token))).reply.results_filtered_by_acls
+
+
+async def test_scripted_updates_build_on_each_other() -> None:
+    async with start_scripted() as scripted:
+        await scripted.send(6, "X")
+        await scripted.send(6)
+        await scripted.send(7, removed=[("z", "web")])
+        assert await scripted.find() == "X"

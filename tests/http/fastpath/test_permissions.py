@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from discovery.model.requests import IndexedDirEntries, IndexedNodes
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
 from tests.http.identities import FakeIdentities
+from tests.server.rig import wait_until
 
 READ = 'key "a" { policy = "read" }'
 
@@ -125,3 +127,31 @@ async def test_direct_write_uses_the_token_of_its_request(api: ApiHarness) -> No
     await api.put("/v1/kv/a", b"x", X_Consul_Token="two")
     await api.put("/v1/kv/a", b"x")
     assert [request.token for _, request in api.delegate.calls] == ["two", "one"]
+
+
+async def test_request_without_token_shares_no_response_with_a_token(api: ApiHarness) -> None:
+    """Only a token learns whether results were filtered."""
+    rules(api)[""] = READ
+    assert [await read(api, token) for token in ("", "one", "")] == [1, 1, 2]
+
+
+@pytest.mark.parametrize("query", ["token=other", "stale&token=other&index=1", "token=", "token=&stale"])
+async def test_response_is_cached_for_the_token_that_the_handler_uses(api: ApiHarness, query: str) -> None:
+    await api.get(f"/v1/kv/a?{query}", X_Consul_Token="one")
+    reader = api.delegate.last_request.token
+    await api.get("/v1/kv/a?stale" if "stale" in query else "/v1/kv/a", X_Consul_Token=reader)
+    assert (reader, len(api.delegate.calls)) == ("other" if "other" in query else "one", 1)
+
+
+@pytest.mark.parametrize("token", ["one", ""])
+async def test_changed_permissions_end_the_wait_at_once(api: ApiHarness, token: str) -> None:
+    api.access.tokens.default = "two"
+    with mock.patch.object(api.server.api.identities, "on_change") as on_change:
+        client = await start_query(api, token)
+        await wait_until(lambda: api.server.blocking_queries, "the query to wait")
+    secret, callback = on_change.call_args.args
+    rules(api)[secret] = ""
+    callback()
+    await client.receive()
+    assert (secret, len(api.delegate.calls), api.server.blocking_queries) == (token or "two", 2, 0)
+    on_change.return_value.assert_called_once_with()

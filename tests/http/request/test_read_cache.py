@@ -1,16 +1,18 @@
 """Cached replies are shared only between requests for which every datacenter that contributes would decide the same."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
 from discovery.http.options import HttpOptions
-from discovery.http.request.read_cache import ReadCache
+from discovery.http.request.read_cache import MAX_ENTRIES, ReadCache
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import NoLeader
@@ -18,6 +20,7 @@ from discovery.model.records import CheckServiceNode, Node, NodeService
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META, FakeDelegate
 from tests.http.identities import FakeIdentities
+from tests.local.helpers import run_ready_tasks, simulate
 from tests.server.rig import wait_until
 
 TOKENS = ("", "a", "b", "c")
@@ -125,3 +128,141 @@ async def test_prepared_query_follows_the_permissions_in_another_datacenter(
     assert await is_visible(30, hidden)
     assert await is_visible(31, NoLeader())
     assert await is_visible(32, hidden) != is_confirmed
+
+
+SECOND = 10**9
+
+
+class Source:
+    """Cache for the equal tokens `a` and `b`, in virtual time. Each refresh waits for the next item of `replies`."""
+
+    def __init__(self) -> None:
+        self.delegate, self.identities = FakeDelegate(), FakeIdentities(a="", b="")
+        self.delegate.replies[methods.HEALTH_SERVICE_NODES] = self._reply
+        self.replies: asyncio.Queue[Any] = asyncio.Queue()
+        self.cache = ReadCache(self.delegate, self.identities, asyncio.get_running_loop().time, datacenter="dc1")
+
+    async def _reply(self, request: Any) -> r.IndexedCheckServiceNodes:
+        index, name = await self.replies.get() if request.min_query_index else (7, f"first for {request.token}")
+        if isinstance(name, Exception):
+            raise name
+        return r.IndexedCheckServiceNodes(index=index, nodes=list_instances(name))
+
+    async def read(self, token: str = "a", **fields: Any) -> str:
+        cached = await self.cache.get_refreshed(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(token=token, **fields))
+        return cached.reply.nodes[0].node.node
+
+    async def send(self, index: int, name: str | Exception) -> None:
+        self.replies.put_nowait((index, name))
+        await asyncio.sleep(10)
+
+
+def run_with_source(scenario: Callable[[Source], Awaitable[None]]) -> None:
+    async def run() -> None:
+        source = Source()
+        await asyncio.sleep(1000)
+        await asyncio.wait_for(scenario(source), 1000)
+        source.cache.close()
+
+    simulate(run())
+
+
+@pytest.mark.parametrize(
+    ("index", "reply", "rules", "expected"),
+    [
+        (8, "second", "", "second"),
+        (3, "restored", "", "restored"),
+        (7, "for new permissions", "", None),
+        (8, NoLeader(), "", None),
+        (8, PermissionDenied("Permission denied"), "", "first for b"),
+        (8, "for new permissions", RULES[1], "first for b"),
+        (8, "for a deleted token", None, "first for b"),
+    ],
+)
+def test_waiting_query_gets_only_replies_for_its_permissions(
+    index: int, reply: Any, rules: str | None, expected: str | None
+) -> None:
+    """The token `a` refreshes the reply, and then has `rules`. If the query of `b` starts again, it waits for its own refresh."""
+
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        waiting = asyncio.create_task(source.read("b", min_query_index=7, max_query_time=20 * SECOND))
+        await run_ready_tasks()
+        source.identities.rules = {"b": ""} if rules is None else {"b": "", "a": rules}
+        await source.send(index, reply)
+        assert waiting.done() is (expected == reply)
+        assert any(request.token == "b" for _, request in source.delegate.calls) is (expected == "first for b")
+        await asyncio.sleep(11)
+        assert waiting.result() == (expected or "first for a")
+
+    run_with_source(scenario)
+
+
+def test_query_whose_token_changes_during_its_wait_starts_again() -> None:
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        waiting = asyncio.create_task(source.read("b", min_query_index=7))
+        await run_ready_tasks()
+        source.identities.rules["b"] = RULES[1]
+        await source.send(8, "second for a")
+        assert await waiting == "first for b"
+
+    run_with_source(scenario)
+
+
+def test_reply_is_dropped_when_its_reader_has_other_permissions() -> None:
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        await run_ready_tasks()
+        source.identities.rules["a"] = RULES[1]
+        assert await source.read("b") == "first for b"
+        await source.send(8, "second")
+        assert await source.read("b") == "second", "the former refresh must have ended"
+
+    run_with_source(scenario)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({name: True} for name in ("allow_stale", "use_cache", "must_revalidate")),
+        *({name: 1} for name in ("min_query_index", "max_query_time", "max_stale_duration", "max_age", "stale_if_error")),
+        {"node_meta_filters": {"b": "", "a": ""}},
+    ],
+)
+def test_options_of_the_caller_share_one_stale_read(fields: Any) -> None:
+    async def scenario(source: Source) -> None:
+        same: Any = {"node_meta_filters": {"a": "", "b": ""}}
+        assert [await source.read("a", **same | fields), await source.read("b", **same)] == ["first for a"] * 2
+        assert source.delegate.calls[0][1] == r.ServiceSpecificRequest(token="a", allow_stale=True, **same)
+
+    run_with_source(scenario)
+
+
+@pytest.mark.parametrize(
+    ("fields", "reply", "expected"),
+    [
+        ({"max_age": 10 * SECOND}, "new", "old"),
+        ({"max_age": 9 * SECOND}, "new", "new"),
+        ({"max_age": SECOND, "stale_if_error": 10 * SECOND}, NoLeader(), "old"),
+        ({"max_age": SECOND, "stale_if_error": 9 * SECOND}, NoLeader(), None),
+        ({"stale_if_error": 10 * SECOND, "query_id_or_name": "other"}, NoLeader(), None),
+    ],
+)
+async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(fields: Any, reply: Any, expected: str | None) -> None:
+    delegate, method, times = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [100.0]
+    cache, request = ReadCache(delegate, clock=lambda: times[-1]), r.PreparedQueryExecuteRequest()
+    delegate.replies[method] = "old"
+    await cache.get_simple(method, request)
+    times.append(110)
+    delegate.replies[method] = reply
+    with pytest.raises(NoLeader) if expected is None else nullcontext():
+        assert (await cache.get_simple(method, replace(request, **fields))).reply == expected
+
+
+async def test_oldest_reply_leaves_a_full_cache() -> None:
+    delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
+    cache, delegate.replies[method] = ReadCache(delegate), "reply"
+    for number in (*range(MAX_ENTRIES + 1), 1, 0):
+        await cache.get_simple(method, r.PreparedQueryExecuteRequest(query_id_or_name=str(number)))
+    assert [request.query_id_or_name for _, request in delegate.calls[-2:]] == [str(MAX_ENTRIES), "0"]
