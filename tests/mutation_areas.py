@@ -1,0 +1,72 @@
+"""Parts of the source that scripts/mutate changes, each with its nearest fast tests."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+TESTS = Path(__file__).resolve().parent
+SOURCE = TESTS.parent / "src/discovery"
+
+
+@dataclass(frozen=True)
+class Area:
+    """Patterns of files below `SOURCE` and `TESTS`, separated by spaces."""
+
+    sources: str
+    tests: str
+
+
+AREAS = {
+    "acl": Area("acl/*.py", "acl/test_*.py server/access/test_decisions.py"),
+    "access": Area(
+        "server/access/ca*.py server/access/entries.py server/access/guard.py server/access/keys.py "
+        "server/access/transactions.py",
+        "server/access/test_decisions.py server/access/test_reads.py",
+    ),
+    "tokens": Area(
+        "server/access/*token*.py server/access/port.py server/access/resolver.py server/access/sources.py",
+        "server/access/test_resolver.py server/access/test_credentials.py server/access/test_token_use.py "
+        "server/endpoints/test_acl.py",
+    ),
+    "store": Area(
+        "state/kv.py state/session.py state/txn.py state/graveyard.py",
+        "state/test_kv.py state/test_session.py state/test_txn.py state/test_indexes.py state/test_watches.py "
+        "state/test_cascades.py features/ranges/test_state.py",
+    ),
+    "endpoints": Area(
+        "http/endpoints/kv.py http/endpoints/session.py server/endpoints/kv.py server/endpoints/session.py "
+        "server/execution/lock_delays.py",
+        "http/endpoints/test_kv.py http/endpoints/test_session_txn.py server/leader/test_session_timers.py "
+        "server/endpoints/test_lock_delays.py",
+    ),
+    "caches": Area(
+        "http/fastpath/response_cache.py http/fastpath/cached_queries.py http/request/read_cache.py",
+        "http/fastpath/test_cached_*.py http/fastpath/test_blocking_queries.py http/fastpath/test_permissions.py "
+        "http/request/test_read_cache.py",
+    ),
+    "sharing": Area(
+        "server/execution/shared_results.py daemon/**/shared_queries.py daemon/**/views.py",
+        "server/endpoints/test_shared_results.py daemon/**/test_shared_queries.py daemon/**/test_views.py",
+    ),
+}
+# Parts of the names of tests that are left out. A survivor would wait for each of them.
+SLOW_TESTS = [
+    "without_leader_ends_queries",
+    "without_quorum_ends_queries",
+    "test_renewed_session_does_not_expire",
+    "test_view_equals_a_direct_read_at_its_index",
+    "test_default_consistency_needs_a_leader",
+    "although_the_follower_is_cut_off",
+    "test_question_about_a_token_moves",
+    "test_nothing_is_written_before_all_servers",
+    "test_watch_with_a_callback_is_not_garbage_collected",
+]
+
+
+def expand(folder: Path, patterns: str) -> list[Path]:
+    """Return the files that match the patterns. Raise `FileNotFoundError` for a pattern without any."""
+    paths = []
+    for pattern in patterns.split():
+        if not (found := sorted(folder.glob(pattern))):
+            raise FileNotFoundError(f"No file matches {folder / pattern}. Correct the pattern in {__file__}.")
+        paths += found
+    return paths
