@@ -541,3 +541,26 @@ async def test_scripted_updates_build_on_each_other() -> None:
         await scripted.send(6)
         await scripted.send(7, removed=[("z", "web")])
         assert await scripted.find() == "X"
+
+
+@pytest.mark.parametrize("other", [{}, {"service_name": "db"}, {"connect": True}, {"datacenter": "dc2"}])
+async def test_scripted_view_waits_for_an_index_that_was_returned_for_its_service(other: Any) -> None:
+    async with start_scripted() as scripted:
+        await scripted.views.read(replace(WEB, **other), mock.AsyncMock(return_value=r.IndexedCheckServiceNodes(index=6)))
+        assert await scripted.find() == ("xz" if other else None)
+        await scripted.send(6)
+        assert (await (await scripted.read())).reply.index == 6
+
+
+@pytest.mark.parametrize("cause", ["own token", "token of the view", "restore"])
+async def test_scripted_wait_is_passed_to_a_server_when_the_view_no_longer_applies(cause: str) -> None:
+    async with start_scripted() as scripted:
+        with mock.patch.object(scripted.identities, "on_change") as on_change:
+            waiting = await scripted.read(token="b", min_query_index=5)
+        if cause == "own token":
+            on_change.call_args.args[1]()
+            await run_ready_tasks()
+        else:
+            await (scripted.send(4) if cause == "restore" else scripted.send(6, "y", permissions="new"))
+        assert not isinstance(waiting.result().reply, ViewReply)
+        on_change.return_value.assert_called_once_with()
