@@ -267,3 +267,11 @@ def test_restored_tombstones_are_reaped_in_the_order_of_their_indexes(
     assert [restored.store.has_tombstones(index) for index in (1, 2)] == [False, True]
     restored.apply(c.ReapTombstones(2))
     assert [restored.store.kv.get(key).index for key in "ba"] == [MIN_INDEX, 4]
+
+
+def test_transfer_raises_the_cached_index_of_a_prefix(harness: StoreHarness) -> None:
+    for key in ("a/1", "b"):
+        harness.set(key)
+    assert harness.store.kv.keys("a/", "").index == 1
+    harness.store.kv.record_transfer("a/")
+    assert harness.store.kv.keys("a/", "").index == 2

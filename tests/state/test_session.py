@@ -1,6 +1,7 @@
 """Sessions and locks (reference: HTTP API 2.4 and 4)."""
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -262,3 +263,12 @@ def test_restored_lock_ends_with_its_session(harness: StoreHarness) -> None:
     assert list(restored.store.kv.iterate_locks()) == [("k", uuid(1))]
     restored.destroy_session(uuid(1))
     assert restored.entry("k").session == ""
+
+
+def test_deferred_lock_does_not_keep_the_other_locks(harness: StoreHarness) -> None:
+    session_id = harness.create_session()
+    for key in "abc":
+        harness.lock(key, session_id)
+    harness.store.kv.owner = Mock(defers_release=lambda key, _session: key == "b")
+    harness.destroy_session(session_id)
+    assert [harness.entry(key).session for key in "abc"] == ["", session_id, ""]
