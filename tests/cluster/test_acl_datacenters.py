@@ -117,6 +117,12 @@ def test_prepared_query_reports_instances_that_any_datacenter_hides(datacenters:
     assert list_reported(no_rules) == ["here", "there", "both", "nowhere"]
     assert list_reported(MANAGEMENT) == list_reported("") == []
 
+    # The token of a query selects the instances, but that of the request decides who learns about hidden ones.
+    query = {"Name": "q-both", "Token": reader, "Service": template | {"Service": "both"}}
+    assert call(primary, "POST", "query", query)[0] == 200
+    assert "both" in list_reported(MANAGEMENT)
+    assert list_reported("") == []
+
 
 @pytest.mark.parametrize("path", ["health/service/web?dc=dc2&", "catalog/service/web?dc=dc2&", "query/far/execute?"])
 def test_cached_reply_of_another_datacenter_stays_with_its_token(datacenters: list[Agent], path: str) -> None:

@@ -252,12 +252,15 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     server.add_endpoint(
         methods.PREPARED_QUERY_EXECUTE,
         partial(_execute, server, executor),
-        rule=Rule(),
+        rule=Rule(filter=_report_to_caller),
         allow_stale=True,
         duration=server.metrics.prepared_query_execute,
     )
     server.add_endpoint(
-        methods.PREPARED_QUERY_EXECUTE_REMOTE, partial(_execute_remote, server, executor), rule=Rule(), allow_stale=True
+        methods.PREPARED_QUERY_EXECUTE_REMOTE,
+        partial(_execute_remote, server, executor),
+        rule=Rule(filter=_report_to_caller),
+        allow_stale=True,
     )
 
 
@@ -368,6 +371,11 @@ def _check_apply(call: Call) -> None:
     for query in (request.query, present):
         if query is not None and _is_named(query):
             call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)
+
+
+async def _report_to_caller(call: Call, reply: r.PreparedQueryExecuteResponse) -> r.PreparedQueryExecuteResponse:
+    """Hide from a request without a token that instances are missing, also if the query has its own token."""
+    return call.report_filtering(reply, reply.results_filtered_by_acls)
 
 
 async def _filter_query(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
