@@ -13,7 +13,7 @@ from hypothesis import settings
 from discovery.tasks.runtime import Runtime, use_runtime
 from tests import back_ends
 from tests.cluster.agents import SEEDS, BackEnd
-from tests.cluster.virtual_time import ManualClock
+from tests.cluster.virtual_time import START_TIME, ManualClock
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
 from tests.slowest_files import LongestFirst, SlowestFiles
@@ -92,9 +92,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     seed = item.callspec.params.get("back_end") if hasattr(item, "callspec") else None
     if report.failed and seed is not None:
-        command = f"CLUSTER_SEEDS={seed} pytest"
+        command = f"CLUSTER_SEEDS={seed} scripts/test"
         text = f"Repeat the test: {command} {shlex.quote(item.nodeid)}\n"
-        text += f"If it shares agents with earlier tests: {command} {item.nodeid.partition('::')[0]} -k seed{seed}"
+        text += f"If it shares agents with earlier tests: {command} {item.nodeid.partition('::')[0]} -k seed{seed}\n"
+        text += f"If it depends on the time of day, also set CLUSTER_START_TIME={START_TIME}"
         report.sections.append((f"seed {seed}", text))
     return report
 

@@ -106,8 +106,17 @@ def test_failing_test_prints_its_seed_and_a_command(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text("import pytest\n@pytest.mark.parametrize('back_end', [7])\ndef test_b(back_end): 1 / 0")
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "test_a.py"]
     variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
+    variables["CLUSTER_START_TIME"] = str(START_TIME)
     output = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False).stdout
-    assert "Repeat the test: CLUSTER_SEEDS=7 pytest 'test_a.py::test_b[7]'" in output
+    assert "Repeat the test: CLUSTER_SEEDS=7 scripts/test 'test_a.py::test_b[7]'" in output
+    assert f"CLUSTER_START_TIME={START_TIME}" in output
+
+
+def test_time_limit_of_pytest_ends_the_test_although_it_interrupts_an_agent(tmp_path: Path) -> None:
+    with run_virtual_agents(0) as back_end, back_end.isolate_test(), run_agent(tmp_path, "a", "-dev"):
+        back_end.processes[0].loop.call_soon(signal.raise_signal, signal.SIGALRM)
+        with pytest.raises(pytest.fail.Exception, match="Timeout"):
+            back_end.sleep(10)
 
 
 def test_request_times_out_in_virtual_time(tmp_path: Path) -> None:

@@ -333,6 +333,7 @@ class VirtualBackEnd(BackEnd):
         self._thread = threading.get_ident()
         self.processes: list[_VirtualProcess] = []
         self._is_in_test = False
+        self._timeout: BaseException | None = None
         self.workers: list[_Worker] = []
         self.links = Links(self.now)
         self._shared_addresses = self._list_addresses(128)
@@ -358,11 +359,25 @@ class VirtualBackEnd(BackEnd):
         """Give each test the same start and addresses. Fixtures of a module get other ones, since they outlive the test."""
         self._reset()
         self._is_in_test = True
+        on_alarm = signal.getsignal(signal.SIGALRM)
+        if callable(on_alarm):
+            signal.signal(signal.SIGALRM, partial(self._record_timeout, on_alarm))
         try:
             yield
         finally:
-            self._is_in_test = False
+            # After a failure, pytest has removed its handler.
+            if isinstance(signal.getsignal(signal.SIGALRM), partial):
+                signal.signal(signal.SIGALRM, on_alarm)
+            self._is_in_test, self._timeout = False, None
             self._reset()
+
+    def _record_timeout(self, on_alarm: Callable[..., object], *arguments: object) -> None:
+        """Keep the exception of pytest's time limit for `run_until`. In an agent, asyncio would catch it."""
+        try:
+            on_alarm(*arguments)
+        except BaseException as error:
+            self._timeout = error
+            raise
 
     def create_address(self) -> str:
         return next(self._addresses if self._is_in_test else self._shared_addresses)
@@ -392,6 +407,8 @@ class VirtualBackEnd(BackEnd):
         assert thread.ident == self._thread, "use `background` instead of a thread, or real processes"
         with _restoring_globals():
             while not is_done():
+                if self._timeout:
+                    raise self._timeout
                 if self._now >= deadline:
                     return False
                 if self._run_round():
