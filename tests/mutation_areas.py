@@ -33,10 +33,11 @@ AREAS = {
         "state/test_cascades.py features/ranges/test_state.py",
     ),
     "endpoints": Area(
-        "http/endpoints/kv.py http/endpoints/session.py server/endpoints/kv.py server/endpoints/session.py "
-        "server/execution/lock_delays.py",
-        "http/endpoints/test_kv.py http/endpoints/test_session_txn.py server/leader/test_session_timers.py "
-        "server/endpoints/test_lock_delays.py",
+        "http/endpoints/kv.py http/endpoints/session.py", "http/endpoints/test_kv.py http/endpoints/test_session_txn.py"
+    ),
+    "rpc": Area(
+        "server/endpoints/kv.py server/endpoints/session.py server/execution/lock_delays.py",
+        "server/endpoints/test_keys_and_sessions.py server/endpoints/test_lock_delays.py",
     ),
     "caches": Area(
         "http/fastpath/response_cache.py http/fastpath/cached_queries.py http/request/read_cache.py",
@@ -52,7 +53,6 @@ AREAS = {
 SLOW_TESTS = [
     "without_leader_ends_queries",
     "without_quorum_ends_queries",
-    "test_renewed_session_does_not_expire",
     "test_view_equals_a_direct_read_at_its_index",
     "test_default_consistency_needs_a_leader",
     "although_the_follower_is_cut_off",

@@ -34,7 +34,7 @@ def count_instances(agent: Agent, service: str) -> int:
 def test_history(tmp_path: Path, back_end: BackEnd) -> None:
     with running(Cluster(tmp_path, 3, clients=2, flags=list_flags(tmp_path))) as cluster:
         client, services = cluster.clients[0], ("web", "db", "cache", "queue")
-        until(lambda: client.put("first", b"1"), "tokens to work")
+        assert client.put("first", b"1")
         token = client.http("PUT", "/v1/acl/token", {"ExpirationTTL": "1m"})
         for agent in cluster.clients:
             for name in services:

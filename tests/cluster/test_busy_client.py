@@ -9,11 +9,7 @@ from http.client import HTTPResponse
 from itertools import count
 from pathlib import Path
 
-import pytest
-
 from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, running, until
-
-pytestmark = pytest.mark.processes("signals")
 
 CONNECTIONS = 64
 METRICS = '-hcl=telemetry { prometheus_retention_time = "1m" }'

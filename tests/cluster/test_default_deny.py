@@ -68,9 +68,9 @@ def test_nothing_is_open_before_there_is_a_leader(agent: Agent) -> None:
 @pytest.mark.processes("crashes")
 def test_stored_data_is_closed_from_the_first_response_after_a_start(agent: Agent) -> None:
     agent.flags += ("-bootstrap",)
-    agent.start()
+    agent.start().ready()
     path = "/v1/kv/secret?raw&stale"
-    until(lambda: agent.http("PUT", f"/v1/kv/secret?token={MANAGEMENT}", b"x"), "the first write")
+    assert agent.http("PUT", f"/v1/kv/secret?token={MANAGEMENT}", b"x")
     agent.kill()
     agent.start()
     found: set[int] = set()

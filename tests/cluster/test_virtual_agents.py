@@ -51,7 +51,7 @@ def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
 def test_token_expires_in_virtual_time(tmp_path: Path) -> None:
     acl = '-hcl=acl { enabled = true tokens { initial_management = "root" default = "root" } }'
     with run_virtual_agents(0) as back_end, run_agent(tmp_path, "a", "-dev", acl) as agent:
-        token = until(lambda: agent.http("PUT", "/v1/acl/token", {"ExpirationTTL": "1m"}), "tokens to work")
+        token = agent.http("PUT", "/v1/acl/token", {"ExpirationTTL": "1m"})
         assert datetime.fromisoformat(token["ExpirationTime"]).timestamp() == pytest.approx(time_of_day() + 60, abs=0.1)
         for seconds, status in ((59, 200), (2, 403)):
             back_end.sleep(seconds)

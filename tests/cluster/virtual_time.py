@@ -13,7 +13,7 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Container, Coroutine
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 from discovery.tasks.runtime import Runtime, use_runtime
@@ -201,3 +201,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             return func(*args)
 
         return self.create_task(call())
+
+
+def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Run an `async` test on a `VirtualTimeLoop`. Its fixtures must not be `async`."""
+
+    @wraps(test)
+    def run(**fixtures: object) -> None:
+        with asyncio.Runner(loop_factory=partial(VirtualTimeLoop, 0)) as runner:
+            runner.run(test(**fixtures))
+
+    return run

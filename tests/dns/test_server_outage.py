@@ -6,12 +6,9 @@ Resolvers try another agent after SERVFAIL, but give up if there is no response 
 import signal
 from pathlib import Path
 
-import pytest
 from dnslib import RCODE
 
 from tests.cluster.agents import Agent, Cluster, running, until
-
-pytestmark = pytest.mark.processes("signals")
 
 
 def response_code(agent: Agent, name: str) -> str:

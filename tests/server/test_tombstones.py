@@ -1,7 +1,7 @@
 """Tombstones of deleted keys do not accumulate on any server."""
 
+import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +9,7 @@ from discovery.model import methods
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
 from discovery.server.leader import duties
+from tests.cluster.virtual_time import in_virtual_time
 
 from .rig import Node, start_cluster, wait_until
 
@@ -23,22 +24,22 @@ async def write_and_delete(leader: Node, key: str) -> None:
     await leader.call(methods.KVS_APPLY, KVSRequest(datacenter="dc1", op="delete", dir_ent=DirEntry(key=key)))
 
 
+@in_virtual_time
 async def test_new_leader_reaps_tombstones_of_earlier_terms(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each term is shorter than the lifetime of a tombstone."""
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(duties, "runtime", clock)
+    monkeypatch.setattr(duties, "TOMBSTONE_TTL", 6.0)
     async with start_cluster(tmp_path, 3) as cluster:
         first = await cluster.leader()
         await write_and_delete(first, "key")
         deleted = first.server.store.index
         histories = [node.server.duties._index_history for node in cluster.running()]
         await wait_until(lambda: all(history[-1][1] >= deleted for history in histories), "all servers to record the index")
-        clock.monotonic = lambda: duties.TOMBSTONE_TTL / 2
+        await asyncio.sleep(duties.TOMBSTONE_TTL / 2)
         await first.stop()
         store = (await cluster.leader(other_than=first)).server.store
         assert store.has_tombstones(deleted)
-        clock.monotonic = lambda: duties.TOMBSTONE_TTL
-        await wait_until(lambda: not store.has_tombstones(deleted), "the removal of the tombstone")
+        await asyncio.sleep(duties.TOMBSTONE_TTL / 2)
+        assert not store.has_tombstones(deleted)
 
 
 async def test_followers_forget_deletions_of_keys_that_exist_again(tmp_path: Path) -> None:

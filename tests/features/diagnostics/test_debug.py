@@ -43,7 +43,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     (folder / "agent.json").write_text(json.dumps(CONFIG))
     started = Agent(folder, "node1", "-dev", f"-config-dir={folder}").start()
     try:
-        until(lambda: started.put("a", b""), "the management token")
+        assert started.ready().put("a", b"")
         yield started
     finally:
         started.kill()

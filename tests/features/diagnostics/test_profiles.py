@@ -1,5 +1,6 @@
-"""Profiles of a real agent. `go tool pprof` checks their encoding."""
+"""Profiles of a real agent. `go tool pprof` checks their encoding in the long tests."""
 
+import gzip
 import shutil
 import socket
 import subprocess
@@ -13,6 +14,15 @@ import pytest
 from tests.cluster.agents import HTTP_PORT, Agent, until
 
 pytestmark = pytest.mark.processes("other programs")
+each_profile = pytest.mark.parametrize(
+    ("name", "value_type", "code"),
+    [
+        ("profile", "cpu", "discovery.http."),
+        ("heap", "inuse_space", "state/"),
+        ("goroutine", "goroutine", "discovery.server.leader."),
+        ("trace", "wall", "discovery.server."),
+    ],
+)
 
 
 @pytest.fixture(scope="module")
@@ -33,16 +43,20 @@ def record_during_writes(agent: Agent, name: str) -> bytes:
         return profile.result()[2]
 
 
+@each_profile
+def test_profile_names_the_working_code(agent: Agent, name: str, value_type: str, code: str) -> None:
+    def names_code() -> bool:
+        profile = gzip.decompress(record_during_writes(agent, name))
+        assert value_type.encode() in profile
+        return code.encode() in profile
+
+    # On a busy machine, one second may yield few samples.
+    until(names_code, f"a sample in {code}", timeout=240)
+
+
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs the program go")
-@pytest.mark.parametrize(
-    ("name", "value_type", "code"),
-    [
-        ("profile", "cpu", "discovery.http."),
-        ("heap", "inuse_space", "state/"),
-        ("goroutine", "goroutine", "discovery.server.leader."),
-        ("trace", "wall", "discovery.server."),
-    ],
-)
+@each_profile
 def test_pprof_shows_the_working_code(agent: Agent, tmp_path: Path, name: str, value_type: str, code: str) -> None:
     def shows_code() -> bool:
         (tmp_path / name).write_bytes(record_during_writes(agent, name))

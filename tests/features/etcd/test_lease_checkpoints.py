@@ -1,4 +1,4 @@
-"""Checkpoints of the remaining time of leases. The timers use a clock that only the test advances."""
+"""Checkpoints of the remaining time of leases."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,28 +13,18 @@ from discovery.config.options import Etcd
 from discovery.features.etcd.rpc import leader as leader_module
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
+from tests.cluster.virtual_time import ManualClock, in_virtual_time
 from tests.server.rig import Cluster, start_cluster, wait_until
 
 from .helpers import write
 
 HOUR = 3600
-
-
-class Clock:
-    seconds = 0.0
-
-    def monotonic(self) -> float:
-        return self.seconds
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    monkeypatch.setattr(leader_module, "runtime", clock := Clock())
-    return clock
+TTL, CHECKPOINT = 20, 10
+"""Seconds of a lease, and from its start to its first checkpoint."""
 
 
 def set_checkpoints(cluster: Cluster, *, enabled: bool) -> None:
-    etcd = Etcd(enable_lease_checkpoint=enabled, lease_checkpoint_interval=0.05)
+    etcd = Etcd(enable_lease_checkpoint=enabled, lease_checkpoint_interval=CHECKPOINT)
     cluster.agent_options = replace(cluster.agent_options, etcd=etcd)
 
 
@@ -48,44 +38,44 @@ async def find_leader(cluster: Cluster) -> Any:
 
 
 @asynccontextmanager
-async def start_with_checkpoint(folder: Path, size: int, clock: Clock) -> AsyncIterator[Cluster]:
-    """Start a cluster with the leases 1 and 2 of an hour, and with checkpoints from five minutes later."""
+async def start_with_checkpoint(folder: Path, size: int) -> AsyncIterator[Cluster]:
+    """Start a cluster with the leases 1 and 2 and their first checkpoints."""
     async with start_cluster(folder) as cluster:
         set_checkpoints(cluster, enabled=True)
         await cluster.bootstrap(size)
         backend = await find_leader(cluster)
-        await write(backend, o.LeaseGrant(1, HOUR), o.LeaseGrant(2, HOUR))
-        clock.seconds += 300
+        await write(backend, o.LeaseGrant(1, TTL), o.LeaseGrant(2, TTL))
         await wait_until(lambda: backend.store.leases[2].remaining, "a checkpoint")
         yield cluster
 
 
-async def test_next_leader_knows_checkpoints_and_the_last_keep_alive(tmp_path: Path, clock: Clock) -> None:
-    async with start_with_checkpoint(tmp_path, 3, clock) as cluster:
+@in_virtual_time
+async def test_next_leader_knows_checkpoints_and_the_last_keep_alive(tmp_path: Path) -> None:
+    async with start_with_checkpoint(tmp_path, 3) as cluster:
         first, backend = await cluster.leader(), await find_leader(cluster)
-        assert await backend.keep_alive([2]) == [HOUR]
+        assert await backend.keep_alive([2]) == [TTL]
         with first.isolated():
             await first.stop()
         backend = await find_leader(cluster)
-        assert [await backend.time_to_live(each) for each in (1, 2)] == [HOUR - 300, HOUR]
+        assert [await backend.time_to_live(each) for each in (1, 2)] == pytest.approx([TTL - CHECKPOINT, TTL], abs=1)
 
-        clock.seconds += HOUR - 298
-        await wait_until(lambda: 1 not in backend.store.leases, "the expiry")
-        assert await backend.keep_alive([1, 2]) == [0, HOUR]
+        await wait_until(lambda: 1 not in backend.store.leases, "the expiry", TTL - CHECKPOINT + 3)
+        assert await backend.keep_alive([1, 2]) == [0, TTL]
 
 
-async def test_checkpoint_survives_a_restart_and_ends_with_a_keep_alive(tmp_path: Path, clock: Clock) -> None:
-    async with start_with_checkpoint(tmp_path, 1, clock) as cluster:
+@in_virtual_time
+async def test_checkpoint_survives_a_restart_and_ends_with_a_keep_alive(tmp_path: Path) -> None:
+    async with start_with_checkpoint(tmp_path, 1) as cluster:
         # A keep-alive must remove a checkpoint even if the leader writes none.
         set_checkpoints(cluster, enabled=False)
         await cluster.nodes[0].restart()
         backend = await find_leader(cluster)
-        assert await backend.time_to_live(1) == HOUR - 300
+        assert await backend.time_to_live(1) == pytest.approx(TTL - CHECKPOINT, abs=1)
         await backend.keep_alive([1])
-        clock.seconds += 100
+        await asyncio.sleep(4)
         await cluster.nodes[0].restart()
         backend = await find_leader(cluster)
-        assert [await backend.time_to_live(each) for each in (1, 2)] == [HOUR, HOUR - 300]
+        assert [await backend.time_to_live(each) for each in (1, 2)] == pytest.approx([TTL, TTL - CHECKPOINT], abs=1)
 
 
 async def test_keep_alive_removes_a_checkpoint_that_is_still_proposed(tmp_path: Path) -> None:
@@ -98,7 +88,7 @@ async def test_keep_alive_removes_a_checkpoint_that_is_still_proposed(tmp_path: 
 
 
 def test_only_leases_with_an_outdated_time_get_a_checkpoint() -> None:
-    clock, ttls = Clock(), {1: HOUR, 2: HOUR, 3: 10}
+    clock, ttls = ManualClock(), {1: HOUR, 2: HOUR, 3: 10}
     leases = {each: Lease(each, ttl, 1) for each, ttl in ttls.items()}
     timers = leader_module.LeaseTimers(leases, clock.monotonic)
     for each in leases:

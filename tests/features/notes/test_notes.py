@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running, until
 
 pytestmark = pytest.mark.processes("other programs")
 
@@ -21,11 +21,11 @@ FLAGS = (
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    agents = Cluster(tmp_path, 3, clients=1, flags=[SHORT_TIMEOUTS, *FLAGS])
+    agents = Cluster(tmp_path, 3, clients=1, flags=FLAGS)
     for agent in agents.agents:
         agent.program = [sys.executable, "-m", "tests.features.notes"]
     with running(agents):
-        until(partial(write, agents.clients[0], "db-1", b"replace the disk"), "the first note")
+        assert write(agents.clients[0], "db-1", b"replace the disk")
         yield agents
 
 
@@ -56,7 +56,7 @@ def test_notes_follow_the_rules_of_their_node_and_wake_blocking_queries(cluster:
 def test_notes_survive_a_restore_a_snapshot_and_a_restart(cluster: Cluster) -> None:
     client = cluster.clients[0]
     _, _, backup = client.exchange("GET", f"/v1/snapshot?token={TOKEN}")
-    until(partial(write, client, "db-1", b"forgotten"), "the second note")
+    assert write(client, "db-1", b"forgotten")
     client.exchange("PUT", f"/v1/snapshot?token={TOKEN}", backup, timeout=60)
 
     def has_snapshot_of_whole_log(server: Agent) -> bool:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -22,6 +23,7 @@ from discovery.model.records import HealthCheck, NodeService
 from discovery.model.varint import read_varint
 from discovery.server.subscriptions import consul_stream, publisher
 from discovery.tasks import BackgroundTasks
+from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
 from discovery.wire.protobuf import encode_duration, encode_message, encode_struct
@@ -250,13 +252,17 @@ async def test_token_sees_its_instances_until_its_permissions_change(tmp_path: P
 
 async def test_expiry_of_the_token_ends_the_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publisher, "_MAX_RECHECK_SECONDS", 0.1)
-    async with start_protected_cluster(tmp_path) as (cluster, _), connect(server := await cluster.leader()) as channel:
-        expires = time.time() + 3600
-        await server.server.replica.propose(c.AclSet(tokens=[TokenRow("accessor", "t", expires=int(expires * 1e9))]))
-        stream = Stream(channel, request("t"))
-        await stream.read_snapshot()
-        monkeypatch.setattr(server.server.identities, "_clock", lambda: expires + 1)
-        await stream.expect_end(Code.ABORTED)
+    clock, now = SimpleNamespace(**vars(time)), time.time()
+    # Only the time of day jumps. gRPC's client needs the real timers.
+    clock.time, clock.monotonic = lambda: now, asyncio.get_running_loop().time
+    with use_runtime(Runtime(clock=clock)):
+        async with start_protected_cluster(tmp_path) as (cluster, _), connect(server := await cluster.leader()) as channel:
+            token = TokenRow("accessor", "t", expires=int((now + 3600) * 1e9))
+            await server.server.replica.propose(c.AclSet(tokens=[token]))
+            stream = Stream(channel, request("t"))
+            await stream.read_snapshot()
+            now += 3601
+            await stream.expect_end(Code.ABORTED)
 
 
 async def test_token_that_the_primary_datacenter_deletes_ends_the_stream(tmp_path: Path) -> None:
