@@ -383,6 +383,7 @@ class VirtualBackEnd(BackEnd):
         return next(self._addresses if self._is_in_test else self._shared_addresses)
 
     def start(self, agent: Agent) -> subprocess.Popen[bytes]:
+        assert agent.program == [sys.executable, "-m", "discovery"], "another program needs the mark `processes`"
         process = _VirtualProcess(self, agent, self._seeds.random())
         self.processes.append(process)
         self.links.attach(process.loop, agent.address)

@@ -13,6 +13,8 @@ from tests.cluster.agents import Agent
 
 from . import FEATURE
 
+pytestmark = pytest.mark.processes("other programs")
+
 
 def test_command_sets_and_shows_a_note(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     agent = Agent(tmp_path, "notes", "-dev")
