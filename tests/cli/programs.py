@@ -75,16 +75,18 @@ def run(
 def run_in_process(
     *arguments: str,
     address: str = "",
-    stdin: str = "",
+    stdin: str | io.TextIOBase = "",
     variables: Mapping[str, str] | None = None,
     folder: Path | None = None,
 ) -> Result:
     """Run a command in this process, which is much faster if a test needs many."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
+    if isinstance(stdin, str):
+        stdin = io.TextIOWrapper(io.BytesIO(stdin.encode()), encoding="utf-8")
     with (
         patch.dict(os.environ, environment(address, variables), clear=True),
         contextlib.chdir(folder or "."),
-        patch.object(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin.encode()), encoding="utf-8")),
+        patch.object(sys, "stdin", stdin),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):

@@ -2,7 +2,6 @@
 
 import json
 import ssl
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from tests.cluster.agents import time_of_day
 from tests.transport.certificates import Authority
 
 HOST = "127.0.0.1"
@@ -38,7 +38,7 @@ class Signer:
 
     def sign(self, **claims: Any) -> str:
         """Return a token that is valid now. Claims that are None are omitted."""
-        defaults = {"iat": int(time.time()), "exp": int(time.time()) + 600}
+        defaults = {"iat": int(time_of_day()), "exp": int(time_of_day()) + 600}
         payload = {name: value for name, value in {**defaults, **claims}.items() if value is not None}
         return jwt.encode(payload, self.key, self.algorithm, {"kid": self.key_id})
 

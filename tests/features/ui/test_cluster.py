@@ -26,6 +26,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield started
 
 
+# Tests request these two before `tab`, so that the page is closed before its agents stop.
 @pytest.fixture
 def own_pair(tmp_path: Path) -> Iterator[Cluster]:
     with run_cluster(tmp_path, 1, 1) as started:
@@ -70,7 +71,7 @@ def test_gossip_keys_are_listed_without_their_secret(tab: Tab, cluster: Cluster)
     assert "AAAAA" not in tab.page.content()
 
 
-def test_node_enters_maintenance_and_is_removed_after_failure(tab: Tab, own_pair: Cluster) -> None:
+def test_node_enters_maintenance_and_is_removed_after_failure(own_pair: Cluster, tab: Tab) -> None:
     tab.open(own_pair.servers[0], "dc1/nodes/c1")
     expect(tab.sentence).to_have_text("c1 answers.")
     tab.press("m")
@@ -83,7 +84,7 @@ def test_node_enters_maintenance_and_is_removed_after_failure(tab: Tab, own_pair
     expect(tab.names).to_have_text(["s1"])
 
 
-def test_leadership_is_transferred_and_its_loss_explained(tab: Tab, own_servers: Cluster) -> None:
+def test_leadership_is_transferred_and_its_loss_explained(own_servers: Cluster, tab: Tab) -> None:
     tab.expected_failures = ["500"]
     old, (survivor, new) = own_servers.leader(), own_servers.followers()
     tab.open(survivor, "dc1/overview/server-status")

@@ -26,8 +26,8 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield started
 
 
-def run(agent: Agent, *arguments: str) -> Result:
-    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}", variables={})
+def run(agent: Agent, *arguments: str, stdin: str | io.TextIOBase = "") -> Result:
+    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}", stdin=stdin, variables={})
 
 
 def write(agent: Agent, key: str, value: bytes | None, query: str = "") -> int:
@@ -121,7 +121,7 @@ def test_rollback_restores_the_chosen_version(agent: Agent) -> None:
 
 @pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (b"1",)], ids=["modified", "deleted", "created"])
 def test_rollback_keeps_a_change_during_the_review(
-    agent: Agent, monkeypatch: pytest.MonkeyPatch, values: tuple[bytes | None, ...], request: pytest.FixtureRequest
+    agent: Agent, values: tuple[bytes | None, ...], request: pytest.FixtureRequest
 ) -> None:
     key = f"config/review-{request.node.callspec.id}"
 
@@ -132,11 +132,9 @@ def test_rollback_keeps_a_change_during_the_review(
 
     for value in values:
         write(agent, key, value)
-    monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
-    assert run(agent, "kv", "rollback", key).err == "Nothing was changed\n"
+    assert run(agent, "kv", "rollback", key, stdin="no\n").err == "Nothing was changed\n"
     assert "In a script, set -yes" in run(agent, "kv", "rollback", key).err
-    monkeypatch.setattr("sys.stdin", SlowOperator())
-    assert "changed the key meanwhile" in run(agent, "kv", "rollback", key).err
+    assert "changed the key meanwhile" in run(agent, "kv", "rollback", key, stdin=SlowOperator()).err
     assert agent.get(key) == b"other"
 
 
