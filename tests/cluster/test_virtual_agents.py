@@ -1,5 +1,6 @@
 """The virtual back end itself: what other tests rely on without checking it."""
 
+import asyncio
 import logging
 import os
 import re
@@ -21,7 +22,7 @@ from tests.transport.certificates import Authority
 
 from .agents import Agent, Cluster, background, run_agent, running, time_of_day, until
 from .virtual_agents import run_virtual_agents
-from .virtual_time import START_TIME
+from .virtual_time import START_SECONDS, START_TIME, in_virtual_time
 
 
 def record_history(folder: Path, *seeds: int) -> list[dict[str, list[str]]]:
@@ -46,6 +47,22 @@ def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
     assert alone["state.log"] != other["state.log"]
     # The beginning of a line is its time.
     assert [line[:24] for line in alone["s1.log"]] != [line[:24] for line in other["s1.log"]]
+
+
+@in_virtual_time
+async def test_clock_waits_while_the_kernel_repeats_a_connection_attempt() -> None:
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as first:
+        source, target = first.getsockname(), first.getpeername()
+        # The side that closes first remembers the pair of ports.
+        listener.accept()[0].close()
+    with socket.socket() as second:
+        second.setblocking(False)
+        second.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        second.bind(source)
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.wait_for(loop.sock_connect(second, target), 1)
+    assert loop.time() == START_SECONDS
 
 
 def test_token_expires_in_virtual_time(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import contextlib
 import math
 import os
 import random
+import select
 import selectors
 import socket
 import time
@@ -31,6 +32,8 @@ for a day.
 _MIN_STEP_SECONDS: Final = 1e-6
 _DISK_SECONDS: Final = 0.001
 """Duration of a write to the Raft log. Since the clock must advance, watchers see the state after every log entry."""
+_CONNECT_MILLISECONDS: Final = 3000
+"""Real time to wait for a connection on loopback. It passes only if the queue of the listener is full."""
 _MAX_BUSY_ITERATIONS: Final = 1_000_000
 """Iterations at one virtual moment that count as an endless loop. asyncio would catch the exception of pytest's timeout."""
 
@@ -192,6 +195,18 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             with socket.socket(fileno=socket.dup(cast(int, descriptor))) as duplicate, contextlib.suppress(OSError):
                 # For datagrams, Linux reports an error but closes both directions.
                 duplicate.shutdown(socket.SHUT_RDWR)
+
+    def _sock_connect(self, future: asyncio.Future[None], connection: socket.socket, address: Any) -> None:
+        """Let the kernel finish a connection attempt before the clock advances.
+
+        It is immediate on loopback, unless the kernel picks the port of a recent connection to a listener that is closed by now.
+        Then it repeats the attempt after some real milliseconds, and the seed would not determine the time of the refusal.
+        """
+        cast(Any, super())._sock_connect(future, connection, address)
+        if not future.done() and isinstance(address, tuple) and address[0].startswith(("127.", "::1")):
+            poll = select.poll()
+            poll.register(connection, select.POLLOUT)
+            poll.poll(_CONNECT_MILLISECONDS)
 
     def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         self.signal_handlers[sig] = partial(callback, *args)
