@@ -160,6 +160,7 @@ def test_restores_replace_keys_and_ranges_and_raise_indexes(saved: Saved, tmp_pa
         assert read_layout(cluster) == saved.layout
         until(lambda: count_keys(leader) == len(saved.keys), "the gauge to count the keys of all groups")
         check_that_bad_archives_are_refused(server, saved.by_command)
+        until(lambda: read_layout(cluster) == saved.layout, "the removal of the ranges of a refused restore", SETTLE_SECONDS)
         assert read_all(server) == saved.keys
         assert len(json.loads(run_command(server, "kv", "export"))) == len(saved.keys)
         details = run_command(server, "snapshot", "inspect", "-kvdetails", "-kvdepth=1", str(saved.by_command))
