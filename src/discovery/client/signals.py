@@ -14,6 +14,8 @@ from typing import Final
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _STOP_SIGNALS_TO_ZERO: Final = bytes.maketrans(bytes(_STOP_SIGNALS), bytes(len(_STOP_SIGNALS)))
+_RELEASED: Final = b"\xff"
+"""Byte that marks the end of the delay among the signal numbers. The thread that reads them may run much later."""
 
 
 class SignalDelay:
@@ -26,6 +28,7 @@ class SignalDelay:
         self._notify = notify
         self._process_id = os.getpid()
         self._is_delaying = True
+        self._wakeup_descriptors: list[int] = []
         self._install()
         # With `--preload`, Gunicorn's master replaces the handlers after it has loaded the application, and then forks.
         os.register_at_fork(after_in_parent=self._install)
@@ -33,6 +36,8 @@ class SignalDelay:
     def release(self, numbers: Iterable[int]) -> None:
         """End the delay, and send the signals `numbers` to the server. Zeros are left out."""
         self._is_delaying = False
+        for descriptor in self._wakeup_descriptors:
+            os.write(descriptor, _RELEASED)
         for number in filter(None, numbers):
             signal.pthread_kill(threading.main_thread().ident or 0, number)
 
@@ -56,15 +61,22 @@ class SignalDelay:
         if is_changed and (target := signal.set_wakeup_fd(-1)) != -1:
             reader, writer = socket.socketpair()
             writer.setblocking(False)
-            signal.set_wakeup_fd(writer.detach())
+            self._wakeup_descriptors.append(descriptor := writer.detach())
+            if not self._is_delaying:
+                os.write(descriptor, _RELEASED)
+            signal.set_wakeup_fd(descriptor)
             threading.Thread(target=self._forward_wakeups, args=(reader, target), name="discovery-signals", daemon=True).start()
 
     def _forward_wakeups(self, reader: socket.socket, target: int) -> None:
         reader.setblocking(True)
-        while numbers := reader.recv(4096):
+        is_released = False
+        while number := reader.recv(1):
+            if number == _RELEASED:
+                is_released = True
+                continue
             # A zero wakes an event loop without any other effect. A full buffer wakes it too.
             with suppress(OSError):
-                os.write(target, numbers.translate(_STOP_SIGNALS_TO_ZERO) if self._is_delaying else numbers)
+                os.write(target, number if is_released else number.translate(_STOP_SIGNALS_TO_ZERO))
 
 
 class _Handler:
