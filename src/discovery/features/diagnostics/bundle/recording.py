@@ -84,8 +84,8 @@ class Recording:
         self._contents: dict[str, object] = {}
         self._errors: dict[str, str] = {}
 
-    def run(self) -> None:
-        """Record until the duration has passed, or all sources have ended."""
+    def start(self) -> None:
+        """Start the threads. Defer interrupts meanwhile: one inside `Thread.start` can turn into a `RuntimeError`."""
         sources: list[tuple[str, str, Callable[[str], None]]] = [
             ("logs", _LOGS, self._record_logs),
             ("metrics", "metrics.json", self._record_metrics),
@@ -103,6 +103,9 @@ class Recording:
                 # The log stream never ends, and an interrupted command must not wait for any thread.
                 self._threads[file] = threading.Thread(target=self._run_source, args=(record, file), daemon=True)
                 self._threads[file].start()
+
+    def wait(self) -> None:
+        """Wait until the duration has passed, or all sources have ended."""
         for file, thread in self._threads.items():
             thread.join(self._end - time.monotonic() if file == _LOGS else None)
 

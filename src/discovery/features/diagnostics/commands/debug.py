@@ -29,8 +29,10 @@ def _create_bundle(args: Arguments) -> None:
     recording = Recording(Target(args), captures, seconds, interval_seconds)
     try:
         with subprocesses.raise_on_interrupt(), Progress("Recording"):
+            with subprocesses.defer_interrupts():
+                recording.start()
             print(f"Recording for {args.duration('duration')}. Press Ctrl-C to end it early.", file=sys.stderr)
-            recording.run()
+            recording.wait()
     except KeyboardInterrupt:
         print("Recording interrupted.", file=sys.stderr)
     files, errors = recording.encode_files(), recording.list_errors()
