@@ -34,7 +34,7 @@ from discovery.membership.pool import (
 from tests.ports import free_port
 from tests.transport.peers import find, needs
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, wait_until
+from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool, wait_until
 
 T = TypeVar("T")
 SERF = find("serf")
@@ -117,6 +117,13 @@ def _status(members: dict[str, dict[str, object]], name: str) -> object:
     return members.get(name, {}).get("status")
 
 
+async def _receive_event(ours: RecordingPool, theirs: SerfAgent, name: str) -> UserEvent:
+    await theirs.run("event", name, "from-them")
+    event = await ours.wait_for(lambda event: isinstance(event, UserEvent) and event.name == name)
+    assert isinstance(event, UserEvent)
+    return event
+
+
 @pytest.mark.parametrize("flags", [(), ("-disable-compression",)], ids=["compressed", "plain"])
 async def test_our_member_joins_serf_agent(
     pools: PoolFactory, create_serf: Callable[..., SerfAgent], flags: tuple[str, ...]
@@ -134,10 +141,10 @@ async def test_our_member_joins_serf_agent(
     await theirs.wait_for(lambda members: members["ours"]["tags"] == {"role": "consul", "dc": "west"})
     await theirs.run("tags", "-set", "version=7")
     assert (await ours.wait_for_event_about(MemberUpdated, "theirs")).tags["version"] == "7"
-    await theirs.run("event", "deploy", "from-them")
-    event = await ours.wait_for(lambda event: isinstance(event, UserEvent))
-    assert isinstance(event, UserEvent)
-    assert (event.name, event.payload, event.coalesce) == ("deploy", b"from-them", True)
+    # An event loses `coalesce` if a push/pull is faster than gossip. Each of the two members begins one every 15 s.
+    events = [await _receive_event(ours, theirs, f"deploy{number}") for number in range(3)]
+    assert [event.payload for event in events] == [b"from-them"] * 3
+    assert any(event.coalesce for event in events)
     ours.gossip.send_user_event("release", b"from-us", False)
     await theirs.wait_for_log("user-event: release")
     await ours.gossip.leave()
