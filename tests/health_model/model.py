@@ -40,11 +40,14 @@ class CheckDefinition:
 
 @dataclass(frozen=True)
 class ServiceDefinition:
-    """Every definition has a port of its own, by which the responses identify it."""
+    """Every definition has a port of its own, by which the responses identify it. Its only tag is that number too."""
 
     id: str
     name: str
     checks: tuple[CheckDefinition, ...]
+    stage: str = ""
+    """Value of the metadata `stage`. Empty: the key is missing."""
+    has_tag_override: bool = False
     port: int = 0
     token: str = ""
 

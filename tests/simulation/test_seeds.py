@@ -1,4 +1,4 @@
-"""Simulation of 100 clusters, and of 500 in the long tests. `scripts/simulate` runs more of them, and repeats single ones."""
+"""Simulation of 100 clusters, and of 500 in the long tests. `scripts/simulate raft` runs more, and repeats single ones."""
 
 from __future__ import annotations
 

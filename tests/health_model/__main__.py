@@ -1,0 +1,55 @@
+"""Simulate fleets of whole agents, and reduce each failure to a short list of steps. `scripts/simulate raft` simulates Raft."""
+
+import argparse
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from .history import Result, parse_steps, reduce, simulate
+from .planted import BUGS, plant
+from .steps import KINDS
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/simulate", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="first seed")
+    parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
+    parser.add_argument("--jobs", type=int, default=1, help="number of processes")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="time after which no further seed begins")
+    parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
+    parser.add_argument("--replay", type=parse_steps, metavar="STEPS", help="steps to run instead of generated ones")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new folder for the logs and data of each seed")
+    parser.add_argument("--plant", choices=BUGS, help="bug to plant")
+    arguments = parser.parse_args()
+    started, seeds = time.monotonic(), range(arguments.seed, arguments.seed + arguments.seeds)
+    results: list[Result] = []
+    with ProcessPoolExecutor(arguments.jobs) as pool:
+        work = partial(run_seed, arguments, started + 60 * arguments.minutes)
+        for result in filter(None, pool.map(work, seeds) if arguments.jobs > 1 else map(work, seeds)):
+            results.append(result)
+            if result.failure:
+                print(result.describe(), end="\n\n", flush=True)
+    failed, counts = [each.seed for each in results if each.failure], sum((each.counts for each in results), Counter[str]())
+    hours = sum(each.seconds for each in results) / 3600
+    print(f"{len(results)} seeds, {len(failed)} failed {failed}, {hours:.2f} simulated hours, {time.monotonic() - started:.0f} s")
+    for title, is_fault in (("faults", True), ("operations", False)):
+        print(f"{title}:", ", ".join(f"{name} {counts[name]}" for name in sorted(KINDS) if KINDS[name].is_fault == is_fault))
+    return 1 if failed else 0
+
+
+def run_seed(arguments: argparse.Namespace, deadline: float, seed: int) -> Result | None:
+    if time.monotonic() > deadline:
+        return None
+    folder = arguments.keep and arguments.keep.resolve() / str(seed)
+    if folder:
+        folder.mkdir(parents=True)
+    with plant(arguments.plant):
+        result = simulate(seed, arguments.replay, folder)
+        return reduce(result, arguments.reduce) if result.failure and not folder else result
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,377 @@
+"""Servers and client agents with TLS and access control lists in virtual time, their present faults, and requests to them."""
+
+import asyncio
+import contextlib
+import json
+import random
+import signal
+import uuid
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.cluster.virtual_agents import VirtualBackEnd
+from tests.cluster.virtual_time import VirtualTimeLoop
+from tests.transport.certificates import Authority
+
+T = TypeVar("T")
+P = TypeVar("P", bound="Part")
+
+ROOT_TOKEN: Final = "00000000-0000-4000-8000-000000000001"
+_READ_TOKEN: Final = "00000000-0000-4000-8000-000000000002"
+_AGENT_TOKEN: Final = "00000000-0000-4000-8000-000000000003"
+_POLICIES: Final = {
+    "read": 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }',
+    "agent": 'node_prefix "" { policy = "write" } service_prefix "" { policy = "read" }',
+    "register": 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }',
+}
+REFUSED: Final = -1
+"""Status of a request that has certainly not arrived."""
+NO_RESPONSE: Final = 0
+REQUEST_SECONDS: Final = 10.0
+
+
+class Response(NamedTuple):
+    status: int
+    body: bytes = b""
+    state_index: int = 0
+
+    def json(self) -> Any:
+        return json.loads(self.body or "null")
+
+
+class Machine(Agent):
+    """Agent with a configuration file, which each start and `write_config` fill from `config`."""
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self._file = folder / f"{name}.json"
+        super().__init__(folder, name, f"-config-file={self._file}")
+        self.config: dict[str, Any] = {}
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def is_server(self) -> bool:
+        return bool(self.config["server"])
+
+    def write_config(self) -> None:
+        self._file.write_text(json.dumps(self.config))
+
+    async def send(
+        self, method: str, path: str, body: object = None, *, token: str = ROOT_TOKEN, timeout: float = REQUEST_SECONDS
+    ) -> Response:
+        """Send an HTTP request. The status may be `REFUSED` or `NO_RESPONSE`."""
+        data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
+        request = f"{method} {path} HTTP/1.0\r\nX-Consul-Token: {token}\r\nContent-Length: {len(data)}\r\n\r\n"
+        try:
+            async with asyncio.timeout(timeout):
+                reader, writer = await asyncio.open_connection(self.address, HTTP_PORT)
+                with contextlib.closing(writer):
+                    writer.write(request.encode() + data)
+                    head, _, content = (await reader.read()).partition(b"\r\n\r\n")
+        except OSError as error:
+            return Response(REFUSED if isinstance(error, ConnectionRefusedError) else NO_RESPONSE)
+        headers = dict(line.partition(b": ")[::2] for line in head.lower().split(b"\r\n"))
+        if not head or len(content) < int(headers.get(b"content-length", 0)):
+            return Response(NO_RESPONSE)
+        return Response(int(head.split()[1]), content, int(headers.get(b"x-consul-index", 0)))
+
+
+@dataclass(eq=False)
+class Fault:
+    """Fault that lasts until `end` is called. It is the fault of `machine`, and may also keep `peers` from working."""
+
+    kind: str
+    machine: Machine
+    end: Callable[[], object]
+    peers: list[Machine] = field(default_factory=list)
+    is_total: bool = False
+    """Whether no other agent hears anything from the machine."""
+
+
+class Part:
+    """Steps and checks for one subject, with their model. `history.py` lists the parts. A check raises `AssertionError`."""
+
+    def __init__(self, fleet: "Fleet") -> None:
+        self.fleet = fleet
+
+    def configure(self, machine: Machine) -> None:
+        """Add to `config` of a new machine."""
+
+    def prepare(self) -> None:
+        """Create what the steps need in the new, healthy cluster."""
+
+    def close(self) -> None:
+        """Release what `prepare` or the steps have opened."""
+
+    def on_start(self, machine: Machine) -> None:
+        """Note that an agent has started."""
+
+    def on_data_lost(self, machine: Machine) -> None:
+        """Note that a stopped agent has lost its whole data directory."""
+
+    def after_step(self) -> None:
+        """Note the state after a step, before time passes."""
+
+    def describe_state(self, machine: Machine) -> object:
+        """Return what a backup would contain now. A backup is used only if this is equal before and after it."""
+
+    def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
+        """Reset the model to a result of `describe_state`. `called` is the `tick` before the request."""
+
+    def check_available(self, machine: Machine) -> None:
+        """Check that a sound agent works although one server may be bad. It is repeated until it passes, for a limited time."""
+
+    def check_converged(self) -> None:
+        """Check the state after all faults have ended. It is repeated until it passes, or nothing changes any more."""
+
+    def check_history(self) -> None:
+        """Check all that was recorded since the last call. All parts have just passed `check_converged`."""
+
+
+class _Users:
+    """Event loop of the requests and watchers. It takes turns with the agents, and no fault applies to it."""
+
+    is_paused = False
+
+    def __init__(self, back_end: VirtualBackEnd) -> None:
+        self._back_end = back_end
+        self.loop = VirtualTimeLoop(0, back_end.now())
+        back_end.processes.append(cast(Any, self))
+
+    def take_turn(self) -> None:
+        self.loop.take_turn(self._back_end.now())
+
+    def kill(self) -> None:
+        self._back_end.processes.remove(cast(Any, self))
+        with contextlib.closing(self.loop):
+            tasks = asyncio.all_tasks(self.loop)
+            for task in tasks:
+                task.cancel()
+            self.loop.run(asyncio.wait(tasks) if tasks else asyncio.sleep(0))
+
+
+class Fleet:
+    """All agents of one history. The token of client agents may write nodes, but not services, as the documentation advises."""
+
+    def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
+        self.back_end, self._folder, self._rng = back_end, folder, rng
+        self.size = rng.choice([3, 3, 3, 4, 5])
+        self.has_min_quorum = rng.random() < 0.8
+        self._snapshot_threshold = rng.choice([16, 16384])
+        self._authority = Authority(folder)
+        self._users = _Users(back_end)
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._ticks = 0
+        self.parts: list[Part] = []
+        self.machines: list[Machine] = []
+        self.retired: list[Machine] = []
+        self.prefixes = ["main/"]
+        """Prefixes of the keys in use, one for each Raft group."""
+        self.faults: list[Fault] = []
+        self.damaged: set[Machine] = set()
+        """Servers that may lack their data or their vote, until the cluster is healthy again."""
+        self.has_had_outage = True
+        """Whether there was a fault since the cluster was last healthy."""
+        self.changed_at = 0.0
+        """Time at which a watcher last saw a change."""
+        self.trace: list[str] = []
+
+    def find_part(self, kind: type[P]) -> P:
+        return next(part for part in self.parts if isinstance(part, kind))
+
+    def note(self, text: str) -> None:
+        """Add a line to the report of a failure, with the time that the logs of the agents show."""
+        minutes, seconds = divmod(self.now(), 60)
+        self.trace.append(f"{minutes // 60:02.0f}:{minutes % 60:02.0f}:{seconds:06.3f} {text}")
+
+    # --- Machines ----------------------------------------------------------------------------------------------------
+
+    @property
+    def servers(self) -> list[Machine]:
+        return [machine for machine in self.machines if machine.is_server]
+
+    def create_id(self) -> str:
+        return str(uuid.UUID(int=self._rng.getrandbits(128), version=4))
+
+    def add_machine(self, *, is_server: bool) -> Machine:
+        machine = Machine(self._folder, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}")
+        machine.config = {
+            "node_id": self.create_id(),
+            "encrypt": "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=",
+            "ports": {"serf_wan": -1},
+            "performance": {"raft_multiplier": 1},
+            "retry_interval": "2s",
+            "leave_on_terminate": False,
+        }
+        self.set_role(machine, is_server=is_server)
+        self.machines.append(machine)
+        for part in self.parts:
+            part.configure(machine)
+        return machine
+
+    def set_role(self, machine: Machine, *, is_server: bool) -> None:
+        certificate, key = self._authority.issue(machine.name, f"{'server' if is_server else 'client'}.dc1.consul")
+        tls: dict[str, object] = {"ca_file": self._authority.file, "cert_file": certificate, "key_file": key}
+        tls |= dict.fromkeys(("verify_incoming", "verify_outgoing", "verify_server_hostname"), True)
+        tokens = {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN} if is_server else {"agent": _AGENT_TOKEN}
+        acl = {"enabled": True, "default_policy": "deny", "tokens": tokens | {"default": _READ_TOKEN}}
+        of_servers = {
+            "bootstrap_expect": self.size,
+            "autopilot": {"min_quorum": self.size if self.has_min_quorum else 0},
+            "raft_snapshot_threshold": self._snapshot_threshold,
+            "raft_trailing_logs": self._snapshot_threshold // 2,
+            "raft_snapshot_interval": "5s",
+        }
+        machine.config = {key: value for key, value in machine.config.items() if key not in of_servers}
+        machine.config |= {"server": is_server, "tls": {"internal_rpc": tls}, "acl": acl} | (of_servers if is_server else {})
+
+    def start(self, machine: Machine) -> None:
+        machine.config["retry_join"] = [server.address for server in self.servers]
+        machine.write_config()
+        machine.start()
+        for part in self.parts:
+            part.on_start(machine)
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Start the agents and create their tokens. Kill all agents at the end."""
+        try:
+            for is_server in [True] * self.size + [False] * self._rng.choice([1, 2]):
+                self.add_machine(is_server=is_server)
+            for server in self.servers:
+                self.start(server)
+            first = self.servers[0]
+            self.retry(lambda: self.call(first, "GET", "/v1/acl/token/self"), 60)
+            for name, rules in _POLICIES.items():
+                self.call(first, "PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
+            for secret, policy in ((_READ_TOKEN, "read"), (_AGENT_TOKEN, "agent")):
+                self.call(first, "PUT", "/v1/acl/token", {"SecretID": secret, "Policies": [{"Name": policy}]})
+            for client in self.machines[self.size :]:
+                self.start(client)
+            yield
+        finally:
+            for part in self.parts:
+                part.close()
+            self._users.kill()
+            for machine in self.machines:
+                machine.kill()
+
+    # --- Faults ------------------------------------------------------------------------------------------------------
+
+    def add_fault(self, fault: Fault) -> None:
+        self.faults.append(fault)
+        self.has_had_outage = True
+        if fault.machine.is_server and not self.has_min_quorum:
+            # Autopilot may remove it, and then the others have no spare vote.
+            self.damaged.add(fault.machine)
+        self.note(f"{fault.machine}: {fault.kind} {fault.peers or ''}")
+
+    def end_fault(self, fault: Fault) -> None:
+        self.note(f"{fault.machine}: no longer {fault.kind}")
+        self.faults.remove(fault)
+        fault.end()
+
+    def has_fault(self, machine: Machine, *kinds: str) -> bool:
+        return any(fault.machine is machine and fault.kind in kinds for fault in self.faults)
+
+    def stop(self, machine: Machine, number: signal.Signals = signal.SIGKILL) -> Fault:
+        """End an agent unless it is stopped. Return the fault whose end starts it again."""
+        for fault in [fault for fault in self.faults if fault.machine is machine]:
+            if fault.kind == "stopped":
+                return fault
+            if fault.kind == "paused":
+                self.end_fault(fault)
+        self.add_fault(fault := Fault("stopped", machine, lambda: self.start(machine), is_total=True))
+        machine.signal(number)
+        machine.wait(120)
+        return fault
+
+    def try_damage(self, machine: Machine) -> bool:
+        """Count a server as damaged and return True, unless the damaged ones would no longer be a minority."""
+        if machine.is_server:
+            if 2 * len(self.damaged | {machine}) >= self.size:
+                return False
+            self.damaged.add(machine)
+        return True
+
+    def list_running(self) -> list[Machine]:
+        return [machine for machine in self.machines if not self.has_fault(machine, "stopped", "paused")]
+
+    def list_sound(self) -> list[Machine]:
+        """Return the agents that no present fault concerns."""
+        bad = {machine for fault in self.faults for machine in (fault.machine, *fault.peers)} | self.damaged
+        return [machine for machine in self.machines if machine not in bad]
+
+    def has_one_bad_server_at_most(self) -> bool:
+        return len({fault.machine for fault in self.faults if fault.machine.is_server} | self.damaged) <= 1
+
+    def pick(self, rng: random.Random) -> Machine:
+        """Return the agent for a request: mostly a sound one."""
+        return rng.choice((self.list_sound() if rng.random() < 0.75 else self.list_running()) or self.machines)
+
+    def pick_victim(self, rng: random.Random, *, only_servers: bool = False) -> Machine:
+        """Return the agent for a fault: mostly a server, and often the leader."""
+        chance, machine = rng.random(), rng.choice(self.servers)
+        if chance < 0.3:
+            asked = [server for server in self.list_running() if server.is_server]
+            named = b"".join(self.request(server, "GET", "/v1/status/leader", timeout=0.1).body for server in asked)
+            return max(self.servers, key=lambda server: named.count(f'"{server.address}:'.encode()))
+        return machine if only_servers or chance < 0.8 else rng.choice([each for each in self.machines if not each.is_server])
+
+    # --- Time and requests -------------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return self.back_end.now()
+
+    def tick(self) -> int:
+        """Return a number that is higher than all earlier ones, to order the starts and ends of operations."""
+        self._ticks += 1
+        return self._ticks
+
+    def sleep(self, seconds: float) -> None:
+        """Let time pass. Raises the exception of any background task, and fails if an agent has ended by itself."""
+        self.back_end.sleep(seconds)
+        for task in [task for task in self._tasks if task.done()]:
+            self._tasks.remove(task)
+            if not task.cancelled():
+                task.result()
+        for machine in self.machines:
+            assert machine.process is None or machine.process.poll() is None, f"{machine} has ended: {machine.log()[-1000:]}"
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine beside the next steps. Its exception fails the history."""
+        self._tasks.append(task := self._users.loop.create_task(work))
+        self._users.loop.due = self.now()
+        return task
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        task = self.spawn(work)
+        self.back_end.run_until(task.done, None)
+        self._tasks.remove(task)
+        return task.result()
+
+    def request(self, machine: Machine, method: str, path: str, body: object = None, **options: Any) -> Response:
+        return self.run(machine.send(method, path, body, **options))
+
+    def call(self, machine: Machine, method: str, path: str, body: object = None, **options: Any) -> Any:
+        """Send a request that must succeed, and return the decoded response."""
+        response = self.request(machine, method, path, body, **options)
+        assert response.status == 200, f"{method} {path} on {machine}: {response}"
+        return response.json()
+
+    def retry(self, check: Callable[[], object], seconds: float) -> None:
+        """Repeat a check each second until it passes. After `seconds`, raise its `AssertionError`."""
+        deadline = self.now() + seconds
+        while True:
+            is_last = self.now() >= deadline
+            try:
+                check()
+                return
+            except AssertionError:
+                if is_last:
+                    raise
+            self.sleep(1)

@@ -1,0 +1,141 @@
+"""Generation, execution and reduction of histories. A history is a seed, which determines the fleet, and a list of steps."""
+
+import contextlib
+import os
+import random
+import tempfile
+import time
+import traceback
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tests.cluster.virtual_agents import run_virtual_agents
+from tests.cluster.virtual_time import START_SECONDS
+
+from .faults import Faults
+from .fleet import Fleet
+from .keys import Keys
+from .operators import Operators
+from .services import Services
+from .steps import KINDS
+from .tokens import Tokens
+from .watchers import Watchers
+
+PARTS: Final = (Operators, Faults, Keys, Tokens, Services, Watchers)
+MIN_OPERATIONS: Final = 100
+MIN_FAULTS: Final = 5
+_PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
+_MEMORY_FOLDER: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+"""Place for the data directories. On a disk, fsync would take most of the time."""
+
+
+class Step(NamedTuple):
+    name: str
+    seed: int
+
+    def __str__(self) -> str:
+        return f"{self.name}:{self.seed}"
+
+
+def parse_steps(text: str) -> list[Step]:
+    return [Step(name, int(seed)) for name, seed in (word.split(":") for word in text.split())]
+
+
+@dataclass
+class Result:
+    """`steps` are those that have begun, and `counts` those that have applied. `place` is the line that has raised `failure`."""
+
+    seed: int
+    steps: list[Step] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    seconds: float = 0.0
+    trace: list[str] = field(default_factory=list)
+    failure: str = ""
+    place: str = ""
+
+    def describe(self) -> str:
+        command = f"scripts/simulate --seed {self.seed} --replay '{' '.join(map(str, self.steps))}'"
+        return "\n".join(
+            [f"seed {self.seed} fails in {self.place}", *self.trace[-80:], self.failure[:6000], f"Repeat: {command}"]
+        )
+
+
+def count_faults(counts: Counter[str]) -> int:
+    return sum(count for name, count in counts.items() if KINDS[name].is_fault)
+
+
+def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
+    """Yield steps until `counts` has enough operations and faults.
+
+    Each seed favours some parts and steps, and nearly omits others. That reaches more states than one mix for all seeds
+    (Groce et al., "Swarm Testing", 2012).
+    """
+    rng = random.Random(f"steps {seed}")
+    of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in PARTS}
+    weights = {name: kind.weight * of_parts[kind.part] * rng.choice([0.1, 1, 1, 3]) for name, kind in sorted(KINDS.items())}
+    weights["settle"] = sum(weights.values()) * rng.choice([0.01, 0.03, 0.1])
+    while (missing := MIN_OPERATIONS + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < MIN_FAULTS:
+        names = [name for name in weights if missing > 0 or KINDS[name].is_fault]
+        yield Step(rng.choices(names, [weights[name] for name in names])[0], rng.randrange(1000))
+
+
+def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:
+    """Run the given steps or generated ones, and then `settle`. With a `folder`, the logs and data directories remain there."""
+    result = Result(seed)
+    with contextlib.ExitStack() as stack:
+        folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER)))
+        fleet = Fleet(folder, stack.enter_context(run_virtual_agents(seed)), random.Random(f"fleet {seed}"))
+        fleet.parts = [part(fleet) for part in PARTS]
+        try:
+            with fleet.running():
+                _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
+        except Exception as error:
+            frame = [each for each in traceback.extract_tb(error.__traceback__) if "health_model" in each.filename][-1]
+            result.place = f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})"
+            result.failure = str(error) if isinstance(error, AssertionError) else traceback.format_exc()
+        result.seconds, result.trace = fleet.now() - START_SECONDS, fleet.trace
+    return result
+
+
+def _run(fleet: Fleet, steps: Iterable[Step], result: Result) -> None:
+    parts, operators = {type(part).__name__: part for part in fleet.parts}, fleet.find_part(Operators)
+    operators.wait_until_healthy()
+    for part in fleet.parts:
+        part.prepare()
+    operators.settle()
+    for step in steps:
+        result.steps.append(step)
+        fleet.note(f"--- {step}")
+        kind, rng = KINDS[step.name], random.Random(str(step))
+        pause_seconds = rng.choice(_PAUSES_SECONDS) if rng.random() < 0.98 else 20
+        has_applied = kind.action(parts[kind.part], rng) is not False
+        result.counts[step.name] += has_applied
+        for part in fleet.parts:
+            part.after_step()
+        fleet.sleep(pause_seconds * has_applied)
+    fleet.note("--- end")
+    operators.settle()
+
+
+def reduce(failed: Result, seconds: float) -> Result:
+    """Return the shortest history found within real `seconds` that fails at the same place (Zeller's delta debugging)."""
+    deadline, size = time.monotonic() + seconds, len(failed.steps)
+
+    def try_steps(steps: list[Step]) -> bool:
+        nonlocal failed
+        if time.monotonic() > deadline or len(steps) == len(failed.steps):
+            return False
+        result = simulate(failed.seed, steps)
+        failed = result if result.place == failed.place else failed
+        return failed is result
+
+    for part in PARTS:
+        try_steps([step for step in failed.steps if KINDS[step.name].part != part.__name__])
+    while size > 1:
+        size, start = (min(size, len(failed.steps)) + 1) // 2, 0
+        while start < len(failed.steps):
+            start += 0 if try_steps(failed.steps[:start] + failed.steps[start + size :]) else size
+    return failed

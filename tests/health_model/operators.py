@@ -1,0 +1,197 @@
+"""What operators do with the whole cluster, and the checks of its health."""
+
+import random
+import signal
+from functools import partial
+from typing import Any, Final
+
+from .fleet import REFUSED, Fleet, Machine, Part
+from .steps import operation
+
+QUIET_SECONDS: Final = 4.0
+"""Time without a change after which all must be right: several runs of each check, but far less than between full syncs."""
+RECOVERY_SECONDS: Final = 31.0
+"""The same after an outage, when an agent may wait 30 s before it retries."""
+HEALING_SECONDS: Final = 180.0
+"""Time for gossip and autopilot after the last fault. Gossip tries one failed member every 30 s."""
+FAILOVER_SECONDS: Final = 60.0
+"""Time after which the failure of a request counts as lasting."""
+_ALIVE: Final = 1
+_STATE_PATHS: Final = ("kv/?recurse&", "catalog/nodes?", "health/state/any?", "session/list?", "acl/tokens?", "acl/policies?")
+
+
+class Operators(Part):
+    def __init__(self, fleet: Fleet) -> None:
+        super().__init__(fleet)
+        self._backups: list[tuple[bytes, list[object]]] = []
+
+    # --- Servers -----------------------------------------------------------------------------------------------------
+
+    @operation(0.7)
+    def replace_server(self, rng: random.Random) -> bool:
+        """Switch a server off for good, and start a new one with another name and address."""
+        fleet, old = self.fleet, self.fleet.pick_victim(rng, only_servers=True)
+        if not fleet.try_damage(old):
+            return False
+        fleet.faults.remove(fleet.stop(old))
+        for fault in [fault for fault in fleet.faults if fault.machine is old]:
+            fleet.end_fault(fault)
+        fleet.machines.remove(old)
+        fleet.retired.append(old)
+        self._add_server(old)
+        return True
+
+    @operation(0.7)
+    def turn_server_into_client(self, rng: random.Random) -> bool:
+        fleet, old = self.fleet, self.fleet.pick_victim(rng, only_servers=True)
+        if len(fleet.machines) > fleet.size + 2 or not fleet.try_damage(old):
+            return False
+        stopped = fleet.stop(old, rng.choice([signal.SIGKILL, signal.SIGTERM]))
+        fleet.set_role(old, is_server=False)
+        fleet.end_fault(stopped)
+        self._add_server(old)
+        return True
+
+    def _add_server(self, old: Machine) -> None:
+        new = self.fleet.add_machine(is_server=True)
+        self.fleet.note(f"{new} takes the place of {old}")
+        self.fleet.damaged = self.fleet.damaged - {old} | {new}
+        self.fleet.start(new)
+
+    @operation(0.5)
+    def change_case_of_name(self, rng: random.Random) -> bool:
+        """Start a client with another spelling of its name, after the others have noticed its failure."""
+        fleet, client = self.fleet, rng.choice([each for each in self.fleet.machines if not each.is_server])
+        if fleet.has_had_outage:
+            return False
+        stopped = fleet.stop(client, signal.SIGTERM)
+        fleet.retry(self._check_members, HEALING_SECONDS)
+        client.name = client.name.swapcase()
+        fleet.end_fault(stopped)
+        return True
+
+    # --- Backups -----------------------------------------------------------------------------------------------------
+
+    @operation(1.5)
+    def save_backup(self, rng: random.Random) -> bool:
+        machine = self.fleet.pick(rng)
+        try:
+            before = [part.describe_state(machine) for part in self.fleet.parts]
+            response = self.fleet.request(machine, "GET", "/v1/snapshot")
+            after = [part.describe_state(machine) for part in self.fleet.parts]
+        except AssertionError:
+            if self.fleet.has_had_outage:
+                return False
+            raise
+        assert response.status == 200 or self.fleet.has_had_outage, f"backup through {machine}: {response}"
+        if response.status != 200 or before != after:
+            return False
+        self._backups.append((response.body, before))
+        return True
+
+    @operation(1)
+    def restore_backup(self, rng: random.Random) -> bool:
+        if not self._backups:
+            return False
+        fleet, machine, (archive, states) = self.fleet, self.fleet.pick(rng), rng.choice(self._backups)
+        called, response = fleet.tick(), fleet.request(machine, "PUT", "/v1/snapshot", archive)
+        fleet.note(f"restore through {machine}: {response}")
+        assert response.status == 200 or fleet.has_had_outage, f"restore through {machine}: {response}"
+        if response.status == REFUSED:
+            return False
+        fleet.has_had_outage = True
+        for part, state in zip(fleet.parts, states, strict=True):
+            part.on_restore(state, called, response.status == 200)
+        if response.status != 200:
+            # It may still take effect, and undo what later steps do.
+            self.settle()
+        return True
+
+    # --- Checks ------------------------------------------------------------------------------------------------------
+
+    @operation(3)
+    def check_availability(self, rng: random.Random) -> bool:
+        """Check that one bad server causes no lasting failure at the sound agents."""
+        fleet = self.fleet
+        if not fleet.faults or not fleet.has_one_bad_server_at_most():
+            return False
+        for machine in fleet.list_sound():
+            for part in fleet.parts:
+                fleet.retry(partial(part.check_available, machine), FAILOVER_SECONDS)
+        return True
+
+    @operation(2)
+    def settle(self, rng: random.Random | None = None) -> None:
+        """End all faults, and run the checks of all parts. It never forces a sync or repairs anything."""
+        fleet = self.fleet
+        while fleet.faults:
+            fleet.end_fault(fleet.faults[0])
+        self.wait_until_healthy()
+        fleet.changed_at = started = fleet.now()
+        while True:
+            fleet.sleep(QUIET_SECONDS)
+            quiet_seconds = fleet.now() - fleet.changed_at
+            assert fleet.now() < started + 600, "the watchers do not stop seeing changes"
+            if quiet_seconds < QUIET_SECONDS - 0.001:
+                continue
+            try:
+                for part in fleet.parts:
+                    part.check_converged()
+                break
+            except AssertionError:
+                if not fleet.has_had_outage or quiet_seconds >= RECOVERY_SECONDS:
+                    raise
+        for part in fleet.parts:
+            part.check_history()
+        fleet.damaged.clear()
+        fleet.has_had_outage = False
+
+    def wait_until_healthy(self) -> None:
+        self.fleet.retry(lambda: (self._check_members(), self._check_voters()), HEALING_SECONDS)  # type: ignore[func-returns-value]
+
+    def _check_members(self) -> None:
+        expected = sorted(machine.name for machine in self.fleet.list_running())
+        for machine in self.fleet.list_running():
+            members = self.fleet.call(machine, "GET", "/v1/agent/members")
+            alive = sorted(member["Name"] for member in members if member["Status"] == _ALIVE)
+            assert alive == expected, f"{machine} has the live members {alive} instead of {expected}"
+
+    def _check_voters(self) -> None:
+        health = self.fleet.call(self.fleet.servers[0], "GET", "/v1/operator/autopilot/health")
+        voters = {server["ID"] for server in health["Servers"] if server["Voter"] and server["Healthy"]}
+        expected = {server.config["node_id"] for server in self.fleet.servers}
+        assert (voters, len(health["Servers"])) == (expected, len(expected)), f"not exactly {self.fleet.servers} vote: {health}"
+
+    def check_converged(self) -> None:
+        self._check_members()
+        self._check_voters()
+        fleet, first = self.fleet, self.fleet.servers[0]
+        listed = {entry["Node"]["Node"] for entry in fleet.call(first, "GET", "/v1/health/service/consul?passing")}
+        names = {server.name for server in fleet.servers}
+        assert listed <= names, f"the service consul has the nodes {listed}, but the servers are {names}"
+        nodes = {node["Node"].lower(): node["ID"] for node in fleet.call(first, "GET", "/v1/catalog/nodes")}
+        for machine in fleet.machines:
+            assert nodes.get(machine.name.lower()) == machine.config["node_id"], (
+                f"the catalog lacks {machine} with its ID: {nodes}"
+            )
+        self._check_equal_states()
+        self._check_metrics()
+
+    def _check_equal_states(self) -> None:
+        for path in _STATE_PATHS:
+            states: dict[Machine, Any] = {}
+            for server in self.fleet.servers:
+                response = self.fleet.request(server, "GET", f"/v1/{path}stale")
+                states[server] = response.status, response.body
+            assert len(set(states.values())) == 1, f"the servers differ in {path} {states}"
+
+    def _check_metrics(self) -> None:
+        for server in self.fleet.servers:
+            gauges = self.fleet.call(server, "GET", "/v1/agent/metrics")["Gauges"]
+            values = [gauge["Value"] for gauge in gauges if gauge["Name"].endswith("autopilot.healthy")]
+            assert 0 not in values, f"the metrics of {server} call a healthy cluster unhealthy"
+
+    def check_history(self) -> None:
+        for machine in (*self.fleet.machines, *self.fleet.retired):
+            before, found, after = machine.log().partition("Traceback")
+            assert not found, f"{machine} has logged an internal error: {before[-300:]}{found}{after[:3000]}"

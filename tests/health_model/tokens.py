@@ -1,0 +1,107 @@
+"""Tokens and policies. A revoked token must stop working within the times of docs/access-control.md."""
+
+import asyncio
+import random
+from dataclasses import dataclass
+from typing import Final
+
+from .fleet import Fleet, Machine, Part
+from .steps import operation
+
+_RULES: Final = 'key_prefix "" { policy = "write" } agent_prefix "" { policy = "read" }'
+_REVOCATION_SECONDS: Final = 1.0
+_WITH_BAD_SERVER_SECONDS: Final = 38.0
+"""`acl.token_ttl` and 7 s for a server that does not reply, and the usual second."""
+
+
+@dataclass
+class _Token:
+    """Token with a policy of its own. `is_valid` is None if a change has had no response."""
+
+    secret: str
+    accessor: str
+    policy: str
+    is_valid: bool | None = True
+
+
+class Tokens(Part):
+    def __init__(self, fleet: Fleet) -> None:
+        super().__init__(fleet)
+        self._tokens: list[_Token] = []
+
+    def _list_probes(self) -> list[tuple[str, str]]:
+        """Return requests that the agent, any server and the leader of each group decide."""
+        paths = [f"/v1/kv/{prefix}probe" for prefix in self.fleet.prefixes]
+        return [("GET", "/v1/agent/metrics"), *(("GET", f"{path}?stale") for path in paths), *(("DELETE", p) for p in paths)]
+
+    @operation(2.5)
+    def create_token(self, rng: random.Random) -> bool:
+        """Create a token, and use it everywhere, so that the agents cache it."""
+        fleet, machine, secret = self.fleet, self.fleet.pick(rng), self.fleet.create_id()
+        response = policy = fleet.request(machine, "PUT", "/v1/acl/policy", {"Name": secret, "Rules": _RULES})
+        if policy.status == 200:
+            response = fleet.request(machine, "PUT", "/v1/acl/token", {"SecretID": secret, "Policies": [{"Name": secret}]})
+        assert response.status == 200 or fleet.has_had_outage, f"new token on {machine}: {response}"
+        if response.status != 200:
+            return False
+        self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"]))
+        for each in fleet.list_running():
+            for method, path in self._list_probes():
+                fleet.spawn(each.send(method, path, token=secret))
+        return True
+
+    @operation(2.5)
+    def revoke_token(self, rng: random.Random) -> bool:
+        """Delete a token or its policy, or remove the rules. Then try the token when the documented time has passed."""
+        fleet, valid = self.fleet, [token for token in self._tokens if token.is_valid]
+        if not valid:
+            return False
+        machine, token = fleet.pick(rng), rng.choice(valid)
+        method, path, body = rng.choice(
+            [
+                ("DELETE", f"/v1/acl/token/{token.accessor}", None),
+                ("DELETE", f"/v1/acl/policy/{token.policy}", None),
+                ("PUT", f"/v1/acl/policy/{token.policy}", {"Name": token.secret, "Rules": ""}),
+            ]
+        )
+        response = fleet.request(machine, method, path, body)
+        fleet.note(f"{method} {path} on {machine}: {response.status}")
+        assert response.status == 200 or fleet.has_had_outage, f"{method} {path} on {machine}: {response}"
+        token.is_valid = False if response.status == 200 else None
+        if response.status != 200:
+            return True
+        if not fleet.has_had_outage:
+            fleet.sleep(_REVOCATION_SECONDS)
+            self._check(token, fleet.machines)
+        elif fleet.has_one_bad_server_at_most() and rng.random() < 0.3:
+            fleet.sleep(_WITH_BAD_SERVER_SECONDS)
+            self._check(token, fleet.list_sound())
+        return True
+
+    def _check(self, token: _Token, machines: list[Machine]) -> None:
+        async def probe(machine: Machine) -> None:
+            for method, path in self._list_probes():
+                response = await machine.send(method, path, token=token.secret)
+                text = f"{method} {path} on {machine} with {token}: {response.status} {response.body[:100]!r}"
+                assert (response.status in (200, 404)) == token.is_valid, text
+
+        async def probe_all() -> None:
+            for error in await asyncio.gather(*map(probe, machines), return_exceptions=True):
+                if error:
+                    raise error
+
+        self.fleet.run(probe_all())
+
+    def describe_state(self, machine: Machine) -> dict[str, bool | None]:
+        return {token.secret: token.is_valid for token in self._tokens}
+
+    def on_restore(self, state: dict[str, bool | None], called: int, is_certain: bool) -> None:
+        for token in self._tokens:
+            restored = state.get(token.secret, False)
+            is_known = token.is_valid is not None and (is_certain or restored == token.is_valid)
+            token.is_valid = restored if is_known else None
+
+    def check_converged(self) -> None:
+        for token in self._tokens[-4:]:
+            if token.is_valid is not None:
+                self._check(token, self.fleet.machines)

@@ -1,0 +1,62 @@
+"""Blocking queries of every kind. When the faults have ended, each must have the current value."""
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Any, Final
+
+from .fleet import Fleet, Machine, Part, Response
+from .steps import operation
+
+_PATHS: Final = (
+    *("kv/{prefix}key0?", "kv/{prefix}lock0?", "kv/{prefix}?recurse&", "kv/?keys&", "session/list?", "acl/policies?"),
+    *("catalog/services?", "catalog/nodes?", "catalog/service/web?", "catalog/node/{node}?", "health/node/{node}?"),
+    *("health/service/web?", "health/service/db?passing&", "health/service/consul?", "health/checks/db?", "health/state/any?"),
+)
+_RETRY_SECONDS: Final = 1.0
+
+
+class Watcher:
+    """Client that repeats a blocking query as Consul's documentation advises. It keeps its index through errors."""
+
+    def __init__(self, fleet: Fleet, machine: Machine, path: str, mode: str, report: Callable[[Any], object]) -> None:
+        self.machine, self.path, self.mode = machine, path, mode
+        self.last: Response | None = None
+        fleet.spawn(self._run(fleet, report))
+
+    async def _run(self, fleet: Fleet, report: Callable[[Any], object]) -> None:
+        index = 0
+        while self.machine in fleet.machines:
+            response = await self.machine.send("GET", f"/v1/{self.path}{self.mode}index={index}&wait=10m", timeout=660)
+            if response.status not in (200, 404):
+                await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            index = 0 if response.state_index < index else response.state_index
+            if self.last is None or self.last.body != response.body:
+                fleet.changed_at = fleet.now()
+                report(response.json())
+            self.last = response
+
+
+class Watchers(Part):
+    def __init__(self, fleet: Fleet) -> None:
+        super().__init__(fleet)
+        self._watchers: list[Watcher] = []
+
+    def add(self, machine: Machine, path: str, mode: str = "", report: Callable[[Any], object] = lambda value: None) -> None:
+        self.fleet.note(f"watch {path}{mode} on {machine}")
+        self._watchers.append(Watcher(self.fleet, machine, path, mode, report))
+
+    @operation(4)
+    def watch(self, rng: random.Random) -> None:
+        path = rng.choice(_PATHS).format(prefix=rng.choice(self.fleet.prefixes), node=rng.choice(self.fleet.machines).name)
+        self.add(rng.choice(self.fleet.machines), path, rng.choice(["", "stale&", "consistent&", "cached&"]))
+
+    def check_converged(self) -> None:
+        for watcher in self._watchers:
+            if watcher.machine in self.fleet.machines:
+                current = self.fleet.request(self.fleet.servers[0], "GET", f"/v1/{watcher.path}consistent")
+                assert current.status in (200, 404), f"{watcher.path}: {current}"
+                text = f"the watcher of {watcher.path}{watcher.mode} on {watcher.machine} has {watcher.last} instead of {current}"
+                assert watcher.last is not None, text
+                assert watcher.last.json() == current.json(), text
