@@ -59,7 +59,12 @@ class Result:
     def describe(self) -> str:
         command = f"scripts/simulate --seed {self.seed} --replay '{' '.join(map(str, self.steps))}'"
         return "\n".join(
-            [f"seed {self.seed} fails in {self.place}", *self.trace[-80:], self.failure[:6000], f"Repeat: {command}"]
+            [
+                f"seed {self.seed} fails in {self.place}",
+                *(line[:300] for line in self.trace[-80:]),
+                self.failure[:6000],
+                f"Repeat: {command}",
+            ]
         )
 
 

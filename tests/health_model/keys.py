@@ -67,7 +67,7 @@ class Keys(Part):
         for number in range(2):
             self.create_session(random.Random(number))
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _begin(self, work: Coroutine[Any, Any, object]) -> None:
         self._requests.append(self.fleet.spawn(work))
 
     async def _send(self, machine: Machine, method: str, path: str, body: object = None) -> Response:

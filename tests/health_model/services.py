@@ -174,8 +174,13 @@ class Services(Part):
     def encode_service(self, service: ServiceDefinition, id_key: str) -> dict[str, object]:
         checks = [self.encode_check(check, id_key) for check in service.checks]
         return {
-            "id": service.id, "name": service.name, "port": service.port, "checks": checks, "tags": [str(service.port)],
-            "meta": {"stage": service.stage} if service.stage else {}, "enable_tag_override": service.has_tag_override,
+            "id": service.id,
+            "name": service.name,
+            "port": service.port,
+            "checks": checks,
+            "tags": [str(service.port)],
+            "meta": {"stage": service.stage} if service.stage else {},
+            "enable_tag_override": service.has_tag_override,
         }
 
     def is_refusable(self, node: Machine, services: Sequence[ServiceDefinition], checks: Sequence[CheckDefinition] = ()) -> bool:
