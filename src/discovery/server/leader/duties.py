@@ -143,8 +143,8 @@ class LeaderDuties(LeaderTasks):
         """Reconcile all members periodically, and changed members soon."""
         clock = asyncio.get_running_loop().time
         while True:
-            await self._reconciler.reconcile_all()
-            next_full = clock() + RECONCILE_INTERVAL
+            wait_seconds = await self._reconciler.reconcile_all()
+            next_full = clock() + min(wait_seconds, RECONCILE_INTERVAL)
             while clock() < next_full:
                 await self._reconciler.queue.wait(next_full)
                 await self._reconciler.reconcile_due()

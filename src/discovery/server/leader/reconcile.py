@@ -2,6 +2,7 @@
 
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical.
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
+- A server that gossip does not know, as after a restart of the others, counts as failed if it does not reply in Raft either.
 - Members that left or were reaped are deregistered.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
@@ -15,6 +16,7 @@ Source: Consul's documented behaviour.
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
@@ -62,6 +64,8 @@ _MAX_SYNC_WAIT: Final = 30.0
 """Seconds for which a member that returns stays critical if its agent does not report a sync."""
 _SILENT_SYNC_WAIT: Final = 8.0
 """The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
+_JOIN_WAIT: Final = 30.0
+"""Seconds for which a server that gossip does not know stays healthy, so that it can follow a restart of the others."""
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
@@ -116,10 +120,15 @@ class Reconciler:
         """IDs of servers by their folded name. A client that takes over the name may replace the ID in the catalog."""
         self._returned: dict[str, tuple[int, float]] = {}
         """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
+        self._absent_since: dict[str, float] = {}
+        """Times since when gossip has not known servers that are healthy in the catalog, by node name."""
         self._limited_log = RateLimitedLog(log)
 
-    async def reconcile_all(self) -> None:
-        """Reconcile all live members, and queue the others. Deregister nodes that were reaped while there was no leader."""
+    async def reconcile_all(self) -> float:
+        """Reconcile all live members, and queue the others. Deregister nodes that were reaped while there was no leader.
+
+        Return the seconds after which another call is needed, or infinity.
+        """
         started = runtime.monotonic()
         members = list(self._members())
         for number, member in enumerate(members):
@@ -140,7 +149,20 @@ class Reconciler:
             if self._serf_status(name) is not None:
                 self._log.info("deregistering node that is not a member", extra=fields(node=name))
                 await self._log_refusal(name, self._deregister_node(name))
+        absent = [node for node in nodes if fold(node.node) not in names and node.id in server_ids]
+        wait_seconds = await self._fail_absent_servers(absent)
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
+        return wait_seconds
+
+    async def _fail_absent_servers(self, nodes: list[Node]) -> float:
+        """Mark silent servers critical: gossip reports no failure of one that it never knew. Return like `reconcile_all`."""
+        now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
+        self._absent_since = {node.node: self._absent_since.get(node.node, now) for node in nodes}
+        for node in nodes:
+            if now >= self._absent_since[node.node] + _JOIN_WAIT and not self._has_contact(ServerId(node.id)):
+                await self._log_refusal(node.node, self._register_failure(node.node, node.id, node.address))
+        waits = (since + _JOIN_WAIT - now for since in self._absent_since.values())
+        return min((seconds for seconds in waits if seconds > 0), default=math.inf)
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due."""
@@ -328,17 +350,20 @@ class Reconciler:
         self._returned.pop(member.name, None)
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
-        self._log.info("member failed, marking health critical", extra=fields(member=member.name))
+        await self._register_failure(member.name, member.tags.get("id", ""), member.address)
+
+    async def _register_failure(self, name: str, node_id: str, address: str) -> None:
+        self._log.info("member failed, marking health critical", extra=fields(member=name))
         await propose(
             self._replica,
             c.Register(
                 r.RegisterRequest(
                     datacenter=self._datacenter,
-                    node=member.name,
-                    id=member.tags.get("id", ""),
-                    address=member.address,
+                    node=name,
+                    id=node_id,
+                    address=address,
                     skip_node_update=True,
-                    checks=[_serf_check(member.name, CRITICAL, _DEAD_OUTPUT)],
+                    checks=[_serf_check(name, CRITICAL, _DEAD_OUTPUT)],
                 ),
                 current_time(),
             ),
