@@ -2,7 +2,8 @@
 
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical.
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
-- A server that gossip does not know, as after a restart of the others, counts as failed if it does not reply in Raft either.
+- A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
+  node whose name belongs to a dead member with another ID.
 - Members that left or were reaped are deregistered.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
@@ -65,7 +66,7 @@ _MAX_SYNC_WAIT: Final = 30.0
 _SILENT_SYNC_WAIT: Final = 8.0
 """The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
 _JOIN_WAIT: Final = 30.0
-"""Seconds for which a server that gossip does not know stays healthy, so that it can follow a restart of the others."""
+"""Seconds for which a node without a member stays healthy, so that a server can follow a restart of the others."""
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
@@ -121,7 +122,7 @@ class Reconciler:
         self._returned: dict[str, tuple[int, float]] = {}
         """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
         self._absent_since: dict[str, float] = {}
-        """Times since when gossip has not known servers that are healthy in the catalog, by node name."""
+        """Times since when healthy nodes have had no member, by name."""
         self._limited_log = RateLimitedLog(log)
 
     async def reconcile_all(self) -> float:
@@ -149,13 +150,19 @@ class Reconciler:
             if self._serf_status(name) is not None:
                 self._log.info("deregistering node that is not a member", extra=fields(node=name))
                 await self._log_refusal(name, self._deregister_node(name))
-        absent = [node for node in nodes if fold(node.node) not in names and node.id in server_ids]
-        wait_seconds = await self._fail_absent_servers(absent)
+        owners = {(fold(member.name), "" if member.status == ALIVE else _id_of(member)) for member in members}
+        absent = [
+            node
+            for node in nodes
+            if (fold(node.node) in names or node.id in server_ids)
+            and owners.isdisjoint((fold(node.node), each) for each in ("", node.id.lower()))
+        ]
+        wait_seconds = await self._fail_absent_nodes(absent)
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
         return wait_seconds
 
-    async def _fail_absent_servers(self, nodes: list[Node]) -> float:
-        """Mark silent servers critical: gossip reports no failure of one that it never knew. Return like `reconcile_all`."""
+    async def _fail_absent_nodes(self, nodes: list[Node]) -> float:
+        """Mark nodes without a member critical, because gossip never reports their failure. Return like `reconcile_all`."""
         now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
         self._absent_since = {node.node: self._absent_since.get(node.node, now) for node in nodes}
         for node in nodes:

@@ -1,0 +1,48 @@
+"""Nodes that no member of the gossip pool owns, so that gossip never reports their failure."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from .agents import SHORT_TIMEOUTS, Cluster, running, until
+
+_NEW_ID = "11111111-1111-4111-8111-111111111111"
+
+
+@pytest.mark.parametrize("min_quorum", [0, 3], ids=["removed", "kept"])
+def test_server_that_misses_a_restart_of_all_is_not_healthy(tmp_path: Path, min_quorum: int) -> None:
+    flags = [SHORT_TIMEOUTS, f"-hcl=autopilot {{ min_quorum = {min_quorum} }}"]
+    with running(Cluster(tmp_path, 3, flags=flags)) as cluster:
+        first, second, _ = cluster.servers
+
+        def list_healthy() -> set[str]:
+            return {entry["Node"]["Node"] for entry in first.http("GET", "/v1/health/service/consul?passing")}
+
+        until(lambda: list_healthy() == {"s1", "s2", "s3"}, "three healthy servers")
+        cluster.stop()
+        first.start()
+        second.start()
+        assert "s3" in until(list_healthy, "a leader"), "a server has time to follow the others"
+        until(lambda: list_healthy() == {"s1", "s2"}, "the failure of s3", 50)
+
+
+def test_restored_node_of_a_rebuilt_and_failed_agent_is_not_healthy(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1)) as cluster:
+        server, client = cluster.agents
+
+        def read_node() -> tuple[str, str]:
+            checks, node = server.http("GET", "/v1/health/node/c1"), server.http("GET", "/v1/catalog/node/c1")
+            return (node["Node"]["ID"], checks[0]["Status"]) if node and checks else ("", "")
+
+        (old_id, _), backup = read_node(), server.exchange("GET", "/v1/snapshot")[2]
+        client.kill()
+        until(lambda: read_node() == (old_id, "critical"), "the first failure", 60)
+        shutil.rmtree(client.data_dir)
+        client.flags += (f"-node-id={_NEW_ID}",)
+        client.start()
+        until(lambda: read_node() == (_NEW_ID, "passing"), "the new ID", 60)
+        client.kill()
+        until(lambda: read_node() == (_NEW_ID, "critical"), "the second failure", 60)
+        server.http("PUT", "/v1/snapshot", backup)
+        until(lambda: read_node() == (old_id, "critical"), "the failure of the restored node", 90)
