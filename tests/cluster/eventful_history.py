@@ -1,4 +1,4 @@
-"""History with elections, failures, tokens and TLS. `test_virtual_agents.py` compares its logs in two processes."""
+"""History with elections, failures, tokens, TLS and a range. `test_virtual_agents.py` compares its logs in two processes."""
 
 import json
 import signal
@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.features.ranges.cluster import RangeCluster, list_range_processes, run_ranges
 from tests.transport.certificates import Authority
 
-from .agents import Agent, BackEnd, Cluster, running, time_of_day, until
+from .agents import Agent, BackEnd, time_of_day, until
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
@@ -32,7 +33,7 @@ def count_instances(agent: Agent, service: str) -> int:
 
 
 def test_history(tmp_path: Path, back_end: BackEnd) -> None:
-    with running(Cluster(tmp_path, 3, clients=2, flags=list_flags(tmp_path))) as cluster:
+    with run_ranges(RangeCluster(tmp_path, 3, clients=2, flags=list_flags(tmp_path)), "r/") as cluster:
         client, services = cluster.clients[0], ("web", "db", "cache", "queue")
         assert client.put("first", b"1")
         token = client.http("PUT", "/v1/acl/token", {"ExpirationTTL": "1m"})
@@ -42,6 +43,8 @@ def test_history(tmp_path: Path, back_end: BackEnd) -> None:
         until(lambda: all(count_instances(each, name) == 2 for each in cluster.clients for name in services), "all instances")
         session = client.http("PUT", "/v1/session/create", {"TTL": "10s"})["ID"]
         assert client.put(f"lock?acquire={session}", b"1")
+        assert client.put(f"r/lock?acquire={session}", b"1")
+        list_range_processes(cluster.find_range_leader("r/"))[0].kill()
 
         (leader := cluster.leader()).kill()
         cluster.leader()

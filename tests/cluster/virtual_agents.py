@@ -1,7 +1,8 @@
 """Back end of `agents.py` that runs whole agents in this process, on a virtual clock.
 
-Each agent has a `VirtualTimeLoop` of its own. The loops take turns while the test waits: in `until`, for the end of an agent,
-or on a socket from `socket.create_connection`, which `urllib`, `http.client` and the commands use. They do not run in between.
+Each agent and each range process has a `VirtualTimeLoop` of its own. The loops take turns while the test waits: in `until`, for
+the end of an agent, or on a socket from `socket.create_connection`, which `urllib`, `http.client` and the commands use. They do
+not run in between.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from functools import partial
 from pathlib import Path
@@ -37,10 +38,13 @@ from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import read_flags
 from discovery.config.load import load
 from discovery.daemon import settings
+from discovery.daemon.children.channel import Channel
+from discovery.daemon.children.child import _LineFormatter
 from discovery.daemon.run import _Process
 from discovery.daemon.server import ServerMode
+from discovery.features.ranges.process import __main__ as range_process
 from discovery.model.redaction import Redactor
-from discovery.tasks import runtime
+from discovery.tasks import report_failure, runtime, supervise
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
@@ -50,6 +54,8 @@ from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
 _ROUND_SECONDS: Final = 0.0001
 """Time that passes after each agent with work has had a turn. Gossip would ignore round trips that take no time."""
+_CHILD_START_SECONDS: Final = 0.3
+"""Time in which a real child process imports its modules."""
 
 
 class _Globals(NamedTuple):
@@ -81,6 +87,10 @@ def _restoring_globals() -> Iterator[None]:
         saved.install()
 
 
+def _read_files(folder: Path) -> dict[Path, bytes | None]:
+    return {path.relative_to(folder): path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
+
+
 @contextlib.contextmanager
 def _restoring_files(folder: Path) -> Iterator[None]:
     """Undo all changes to a folder, if it exists. Sockets in it are removed."""
@@ -93,8 +103,10 @@ def _restoring_files(folder: Path) -> Iterator[None]:
             folder, copy, symlinks=True, copy_function=lambda old, new: Path(old).is_file() and shutil.copy2(old, new)
         )
         yield
-        folder.rename(Path(temporary, "changed"))
-        copy.rename(folder)
+        # Another process may have the files of an unchanged folder open.
+        if _read_files(folder) != _read_files(copy):
+            folder.rename(Path(temporary, "changed"))
+            copy.rename(folder)
 
 
 class _VirtualProcess:
@@ -104,20 +116,32 @@ class _VirtualProcess:
         assert not agent.prefix, "a prefix of the command needs a real process"
         self._back_end = back_end
         self._name, self._data_dir = agent.name, agent.data_dir
+        self._agent = agent
+        self.children: list[VirtualChild] = []
         self.is_paused = False
         self._output = agent.log_file.open("a", buffering=1)
         self._globals = _Globals([], logging.WARNING, self._output, self._output, threading.excepthook)
         self.returncode: int | None = None
-        self.loop = VirtualTimeLoop(seed, back_end.now())
-        self._main = self.loop.create_task(self._run(agent.command()[len(agent.program) + 1 :]))
+        self.loop = VirtualTimeLoop(seed, back_end.now(), self._start_child)
+        self._main = self.loop.create_task(self._run(agent.command()[len(agent.program) + 1 :]), context=contextvars.Context())
 
     async def _run(self, flags: list[str]) -> int:
         """Do what the command `agent` does, except for settings of the whole process."""
         schema, sources = load_schema(), create_sources(read_flags(FLAGS, flags))
         loaded = load(schema.features, sources)
+        self.ranges_dir = Path(loaded.options.ranges.data_dir or self._data_dir / "ranges")
         with contextlib.closing(Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))) as logs:
             logs.addFilter(self._set_virtual_time)
             return await _Process(schema, sources, loaded, logs).run(is_standby=False)
+
+    async def _start_child(self, module: str, sockets: Sequence[socket.socket], _variables: Mapping[str, str]) -> runtime.Child:
+        assert module == range_process.__package__, f"{module} needs the mark `processes`"
+        if self.returncode is not None:
+            raise ProcessLookupError("the agent was killed")
+        child = VirtualChild(self, sockets)
+        self.children.append(child)
+        self._back_end.add(child, self._agent)
+        return child.handle
 
     def _set_virtual_time(self, record: logging.LogRecord) -> bool:
         record.created = self.loop.time()
@@ -128,6 +152,8 @@ class _VirtualProcess:
         self._globals.install()
         self.loop.take_turn(self._back_end.now())
         self._globals = _Globals.read()
+        for child in [each for each in self.children if each.handle.must_end]:
+            child.kill()
         if self._main.done():
             self.kill()
 
@@ -151,15 +177,17 @@ class _VirtualProcess:
         return self.returncode
 
     def kill(self) -> None:
-        """End the agent without a further message, log line or change of its data directory."""
+        """End the agent without a further message, log line or change of its data directory. Its children end with it."""
         if self.returncode is not None:
             return
+        for child in list(self.children):
+            child.kill()
         self.returncode = -signal.SIGKILL
         self._back_end.processes.remove(self)
         self._back_end.links.disconnect(self.loop)
         with (
             # The tasks must end to release their files and locks, and they write while they do.
-            contextlib.nullcontext() if self._main.done() else _restoring_files(self._data_dir.resolve()),
+            self._preserve_files(),
             self._output,
             contextlib.closing(self.loop),
             _restoring_globals(),
@@ -170,6 +198,9 @@ class _VirtualProcess:
         if not self._main.cancelled():
             self.returncode = self._main.result()
 
+    def _preserve_files(self) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext() if self._main.done() else _restoring_files(self._data_dir.resolve())
+
     async def _end_tasks(self) -> None:
         self._main.cancel()
         await asyncio.wait([self._main])
@@ -178,6 +209,99 @@ class _VirtualProcess:
                 task.cancel()
             await asyncio.wait(remaining)
         await self.loop.shutdown_asyncgens()
+
+
+class _ChildHandle(logging.Handler):
+    """A child as its agent sees it: a `runtime.Child`. The log of the child arrives in `stderr`, also while the agent pauses."""
+
+    pid = 0
+
+    def __init__(self, loop: VirtualTimeLoop) -> None:
+        super().__init__(logging.INFO)
+        self.addFilter(logging.Filter("discovery"))
+        self.setFormatter(_LineFormatter())
+        self._loop, self._lines = loop, asyncio.StreamReader()
+        self._has_ended = asyncio.Event()
+        self.stderr: asyncio.StreamReader | None = self._lines
+        self.returncode: int | None = None
+        self.must_end = False
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._lines.feed_data(f"{self.format(record)}\n".encode())
+        self._loop.due = 0
+
+    def report_end(self, status: int | None) -> None:
+        self.returncode, self._loop.due = status, 0
+        self._lines.feed_eof()
+        self._has_ended.set()
+
+    async def wait(self) -> int:
+        await self._has_ended.wait()
+        assert self.returncode is not None
+        return self.returncode
+
+    def kill(self) -> None:
+        # The loop of the child cannot run during the turn of its agent.
+        self.must_end = True
+
+
+class VirtualChild(_VirtualProcess):
+    """One run of a range process, on the machine of its server. `kill`, `suspend` and `resume` are those of `psutil.Process`."""
+
+    def __init__(self, parent: _VirtualProcess, sockets: Sequence[socket.socket]) -> None:
+        super().__init__(parent._back_end, parent._agent, parent.loop.rng.random())
+        self._parent, self._sockets = parent, [each.dup() for each in sockets]
+        self.handle = _ChildHandle(parent.loop)
+        self._globals = self._globals._replace(handlers=[self.handle], level=min(logging.root.level, logging.INFO))
+
+    async def _run(self, flags: list[str]) -> int:
+        """Do what `run_child` does, except for settings of the whole process."""
+        await asyncio.sleep(_CHILD_START_SECONDS)
+        supervise(count=lambda: None, stop_agent=self._main.cancel)
+        try:
+            await range_process.main(await Channel.open(self._sockets[0]), self._sockets[1:])
+        except asyncio.CancelledError:
+            if self.returncode is not None:
+                raise
+            return 1
+        except Exception as error:
+            report_failure("child process failed", error)
+            return 1
+        return 0
+
+    def suspend(self) -> None:
+        self.is_paused = True
+
+    def resume(self) -> None:
+        self.is_paused = False
+
+    def kill(self) -> None:
+        if self.returncode is None:
+            super().kill()
+            for each in self._sockets:
+                each.close()
+            self._parent.children.remove(self)
+            self.handle.report_end(self.returncode)
+
+    def _preserve_files(self) -> contextlib.AbstractContextManager[object]:
+        """Preserve them also after a normal end, at which a real child does not close its replicas either."""
+        stack = contextlib.ExitStack()
+        for directory in sorted(self._parent.ranges_dir.resolve().glob("range-*")):
+            stack.enter_context(_restoring_files(directory))
+        return stack
+
+    async def _end_tasks(self) -> None:
+        await super()._end_tasks()
+        # A real child leaves its connections to the kernel.
+        for transport in list(vars(self.loop)["_transports"].values()):
+            transport.abort()
+        await asyncio.sleep(0)
+        await super()._end_tasks()
+
+
+def list_children(agent: Agent) -> list[VirtualChild]:
+    """Return the range processes of a running agent in virtual time."""
+    return list(cast(_VirtualProcess, agent.process).children)
 
 
 def _wait_for_socket(connection: socket.socket, event: int) -> None:
@@ -385,11 +509,15 @@ class VirtualBackEnd(BackEnd):
     def start(self, agent: Agent) -> subprocess.Popen[bytes]:
         assert agent.program == [sys.executable, "-m", "discovery"], "another program needs the mark `processes`"
         process = _VirtualProcess(self, agent, self._seeds.random())
-        self.processes.append(process)
-        self.links.attach(process.loop, agent.address)
+        self.add(process, agent)
         with _restoring_globals():
             process.take_turn()
         return cast(subprocess.Popen[bytes], process)
+
+    def add(self, process: _VirtualProcess, agent: Agent) -> None:
+        """Give turns to a process on the machine of `agent`."""
+        self.processes.append(process)
+        self.links.attach(process.loop, agent.address)
 
     def now(self) -> float:
         return self._now
@@ -430,7 +558,9 @@ class VirtualBackEnd(BackEnd):
                 self.workers.remove(worker)
         busy = [process for process in self.processes if not process.is_paused and process.loop.has_work(self._now)]
         for process in busy:
-            process.take_turn()
+            # The turn of an agent may have ended its children.
+            if process.returncode is None:
+                process.take_turn()
         return bool(ready or busy)
 
     def connect(

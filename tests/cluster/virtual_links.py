@@ -121,6 +121,8 @@ class Links:
         self._senders: dict[socket.socket, _Sender] = {}
         self._waiting: dict[_Sender, None] = {}
         self._unaccepted: dict[tuple[object, object], tuple[_Link, _Link]] = {}
+        self._passed: dict[int, tuple[_Link, _Link]] = {}
+        """Links of the connections that are on their way to a child process, by inode."""
         self._datagrams: list[tuple[float, int, _Link, Callable[[], object]]] = []
         self._numbers = itertools.count()
 
@@ -203,7 +205,7 @@ class Links:
         """Forget all faults, delays and waiting data. No agent may run."""
         for sender in self._waiting:
             sender.discard()
-        for each in (self._links, self._waiting, self._unaccepted, self._datagrams):
+        for each in (self._links, self._waiting, self._unaccepted, self._passed, self._datagrams):
             each.clear()
 
     @contextlib.contextmanager
@@ -253,9 +255,17 @@ class Links:
             self._senders[connection] = _Sender(loop, connection, *links)
         return connection, peer
 
+    def _register_passed(self, connection: socket.socket) -> _Sender | None:
+        """Keep a connection on its links in the child process that has received it. The child sends first."""
+        if self._passed and (links := self._passed.pop(os.fstat(connection.fileno()).st_ino, None)):
+            loop = asyncio.get_running_loop()
+            assert isinstance(loop, VirtualTimeLoop)
+            self._senders[connection] = _Sender(loop, connection, *links)
+        return self._senders.get(connection)
+
     def _send(self, connection: socket.socket, data: Any, *flags: int) -> int:
         _refuse_if_disconnected()
-        sender = self._senders.get(connection)
+        sender = self._senders.get(connection) or self._register_passed(connection)
         if sender is None or sender.is_direct():
             return _RAW.send(connection, data, *flags)
         if sender.has_timed_out:
@@ -269,7 +279,14 @@ class Links:
         return len(accepted)
 
     def _send_buffers(self, connection: socket.socket, buffers: Iterable[Any], *rest: Any) -> int:
-        return _RAW.sendmsg(connection, buffers, *rest) if rest else self._send(connection, b"".join(buffers))
+        if not rest:
+            return self._send(connection, b"".join(buffers))
+        sent = _RAW.sendmsg(connection, buffers, *rest)
+        descriptors = {each for _, kind, data in rest[0] if kind == socket.SCM_RIGHTS for each in data}
+        for passed, sender in self._senders.items():
+            if passed.fileno() in descriptors:
+                self._passed[os.fstat(passed.fileno()).st_ino] = (sender.link, sender.opened_on)
+        return sent
 
     def _shutdown(self, connection: socket.socket, how: int) -> None:
         sender = self._senders.get(connection)

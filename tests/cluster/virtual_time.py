@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
-from discovery.tasks.runtime import Runtime, use_runtime
+from discovery.tasks.runtime import Runtime, StartChild, start_process, use_runtime
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -125,11 +125,17 @@ class _TimedWorker:
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """Loop that runs alone with `run`, or takes turns with others. `seed` determines `rng` and the random numbers of its code."""
 
-    def __init__(self, seed: float, now: float = START_SECONDS) -> None:
+    def __init__(self, seed: float, now: float = START_SECONDS, start_child: StartChild = start_process) -> None:
         self._virtual = _Selector(self._on_idle)
         super().__init__(self._virtual)
         self.rng = random.Random(seed)
-        self.runtime = Runtime(clock=VirtualClock(self.time), rng=self.rng, secret_rng=self.rng, start_worker=self._start_worker)
+        self.runtime = Runtime(
+            clock=VirtualClock(self.time),
+            start_child=start_child,
+            rng=self.rng,
+            secret_rng=self.rng,
+            start_worker=self._start_worker,
+        )
         self.due = self._now = now
         """`due`: time at which the next turn has work, even if no socket is ready."""
         self.signal_handlers: dict[int, Callable[[], object]] = {}

@@ -1,4 +1,4 @@
-"""The clocks, random numbers and threads that an agent gets from outside.
+"""The clocks, random numbers, threads and child processes that an agent gets from outside.
 
 Code of the agent calls the functions of this module instead of `time`, `random`, `secrets`, `uuid` and `threading`
 (`tests/test_architecture.py`). They use the `Runtime` of the calling thread, which is that of the operating system. Only a
@@ -6,13 +6,16 @@ program that embeds agents, such as a simulation, passes another one to `use_run
 work belong to the event loop, which that program chooses too.
 """
 
+import asyncio
 import contextlib
 import queue
 import random
+import socket
+import sys
 import threading
 import time as system_time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakKeyDictionary
@@ -58,6 +61,37 @@ class _ThreadWorker:
             job()
 
 
+class Child(Protocol):
+    """The part of `asyncio.subprocess.Process` that the supervisor of a child process uses."""
+
+    pid: int
+    stderr: asyncio.StreamReader | None
+
+    @property
+    def returncode(self) -> int | None: ...
+    async def wait(self) -> int: ...
+    def kill(self) -> None: ...
+
+
+StartChild = Callable[[str, Sequence[socket.socket], Mapping[str, str]], Awaitable[Child]]
+"""Runs a module as a program, which gets copies of the sockets and only these variables. Raises `OSError`."""
+
+
+async def start_process(module: str, sockets: Sequence[socket.socket], variables: Mapping[str, str]) -> Child:
+    descriptors = [each.fileno() for each in sockets]
+    return await asyncio.create_subprocess_exec(
+        # The program of the release archive accepts these arguments too.
+        *(sys.executable, "-P", "-m", module, *map(str, descriptors)),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+        pass_fds=descriptors,
+        env=variables,
+        # Ctrl-C in a terminal must reach only the agent, which then ends its children.
+        start_new_session=True,
+    )
+
+
 class Runtime:
     """Sources of everything that differs between two runs. Each defaults to that of the operating system.
 
@@ -69,11 +103,13 @@ class Runtime:
         self,
         *,
         clock: Clock = system_time,
+        start_child: StartChild = start_process,
         rng: random.Random | None = None,
         secret_rng: random.Random | None = None,
         start_worker: Callable[[str], Worker] = _ThreadWorker,
     ) -> None:
         self.clock: Final = clock
+        self.start_child: Final = start_child
         self.rng: Final = rng or random.Random()
         self.secret_rng: Final = secret_rng or random.SystemRandom()
         self.start_worker: Final = start_worker

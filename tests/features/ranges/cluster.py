@@ -1,15 +1,16 @@
-"""Clusters of real agents with ranges."""
+"""Clusters with ranges, on both back ends."""
 
 import contextlib
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import psutil
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, until
+from tests.cluster.virtual_agents import list_children
 
 ZONES = "abc"
 SETTLE_SECONDS = 90.0
@@ -97,7 +98,10 @@ def run_command(agent: Agent, *arguments: str, must_succeed: bool = True) -> str
 
 
 def list_range_processes(server: Agent) -> list[psutil.Process]:
+    """Return the range processes of a running server. In virtual time, they have only `kill`, `suspend` and `resume`."""
     assert server.process is not None
+    if current_back_end().is_virtual:
+        return cast(list[psutil.Process], list_children(server))
     found = []
     for child in psutil.Process(server.process.pid).children():
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -115,7 +119,7 @@ def kill_with_range_processes(server: Agent) -> None:
         except psutil.NoSuchProcess:
             return True
 
-    processes = list_range_processes(server)
+    processes = [] if current_back_end().is_virtual else list_range_processes(server)
     server.kill()
     until(lambda: all(map(has_ended, processes)), f"the range processes of {server.name} to end")
 

@@ -5,8 +5,6 @@ import logging
 import os
 import signal
 import socket
-import sys
-from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Final
@@ -71,7 +69,7 @@ class Supervisor:
     async def _run_once(self) -> int:
         own_end, child_end = socket.socketpair()
         with child_end, closing(await Channel.open(own_end)) as channel:
-            process = await self._start([child_end, *self._sockets])
+            process = await runtime.current().start_child(self._module, [child_end, *self._sockets], self._environment)
             child_end.close()
             _log.info("child process started", extra=fields(process=self._name, pid=process.pid))
             assert process.stderr is not None
@@ -83,20 +81,6 @@ class Supervisor:
                 status = await _wait_or_kill(process)
                 await logging_task
         return status
-
-    async def _start(self, sockets: Sequence[socket.socket]) -> Process:
-        descriptors = [each.fileno() for each in sockets]
-        return await asyncio.create_subprocess_exec(
-            # The program of the release archive accepts these arguments too.
-            *(sys.executable, "-P", "-m", self._module, *map(str, descriptors)),
-            stdin=DEVNULL,
-            stdout=DEVNULL,
-            stderr=PIPE,
-            pass_fds=descriptors,
-            env=self._environment,
-            # Ctrl-C in a terminal must reach only the agent, which then ends its children.
-            start_new_session=True,
-        )
 
     async def _copy_log(self, stderr: asyncio.StreamReader) -> None:
         while not stderr.at_eof():
@@ -114,7 +98,7 @@ class Supervisor:
             logging.getLogger(line.logger).log(line.level, "%s", line.event, extra=fields(**line.fields))
 
 
-async def _wait_or_kill(process: Process) -> int:
+async def _wait_or_kill(process: runtime.Child) -> int:
     try:
         with suppress(TimeoutError):
             await asyncio.wait_for(process.wait(), _EXIT_SECONDS)

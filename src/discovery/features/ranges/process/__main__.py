@@ -17,6 +17,8 @@ def _install(group: RangeGroup) -> None:
     duties.install(group)
 
 
+main = partial(serve, _install)
+
 if __name__ == "__main__":
     configure_collector()
-    run_child(partial(serve, _install))
+    run_child(main)
