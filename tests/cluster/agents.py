@@ -213,10 +213,12 @@ class Agent:
         with urllib.request.urlopen(request, timeout=timeout) as response:
             return response.status, dict(response.headers), response.read()
 
-    def status_of(self, method: str, path: str, body: object = None) -> tuple[int, dict[str, str], bytes]:
+    def status_of(
+        self, method: str, path: str, body: object = None, *, timeout: float = 15.0
+    ) -> tuple[int, dict[str, str], bytes]:
         """Send a request like `exchange`, but return error responses instead of raising an exception."""
         try:
-            return self.exchange(method, path, body)
+            return self.exchange(method, path, body, timeout=timeout)
         except urllib.error.HTTPError as error:
             return error.code, dict(error.headers), error.read()
 

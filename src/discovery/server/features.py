@@ -47,8 +47,10 @@ class ServerFeatures:
                 await self.load(name)
 
     async def load_method(self, method: str) -> None:
+        """Install the feature that has a method, and those that the state uses, because they may route it."""
         if method in self._by_method:
             await self.load(self._by_method[method])
+        await self.load_used()
 
     async def load_used(self) -> None:
         """Return when all features that the state uses are installed."""

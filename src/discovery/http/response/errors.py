@@ -3,7 +3,7 @@
 import logging
 
 from discovery.acl.identity import add_token_source, is_refusal
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import DiscoveryError, NoLeader, is_moved
 from discovery.telemetry import fields
 
 from .cache_policy import EMPTY_META_HEADERS
@@ -23,6 +23,9 @@ def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "
     `with_meta`: include the query headers with zero values in errors of servers, as some of Consul's endpoints do.
     A refusal names `token_source`.
     """
+    if is_moved(error):
+        # Its status is for routers. Clients repeat a request only after a status of 500 or more.
+        error = NoLeader("its keys are moving to another Raft group; try again")
     headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 404, 500) else b""
     if isinstance(error, NoLeader) and error.reason:
         return text_reply(500, str(error), headers=headers + header("X-Consul-Reason", error.reason))

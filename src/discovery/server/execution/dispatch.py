@@ -82,7 +82,7 @@ class Dispatcher:
     """Executes RPC methods on this server, or forwards them.
 
     `hold_time` is the time in seconds for which a request waits for a leader. `no_leader_reason` explains why there is none.
-    `load_method` adds the endpoints of the feature that has a method.
+    `load_method` installs the features that a method needs: its own, and the one that sets `key_router`.
     `guard` checks the tokens of requests. None: there are no access control lists.
     """
 
@@ -122,6 +122,8 @@ class Dispatcher:
         }
         self._long_reads = LongReadLimit()
         self._shared = SharedResults()
+        self._partial_reads = {read.method for read in store.schema.key_reads if read.merge and not read.is_feed}
+        """Methods that return the keys of this group, instead of raising `Moved`, if other groups have further ones."""
         self.endpoints: dict[str, Endpoint] = {}
         self.key_router: KeyRouter | None = None
 
@@ -177,13 +179,20 @@ class Dispatcher:
         if router is not None and method in router.methods and router.takes(method, request):
             return WatchedReply(await router.call(method, request))
         try:
-            return await self.execute_in_group(method, request)
+            reply = await self.execute_in_group(method, request)
+            router = await self._load_router(method) if method in self._partial_reads else None
+            if router is None or not router.takes(method, request):
+                return reply
         except DiscoveryError as error:
-            # A blocking query may be older than the router.
-            router = self.key_router
-            if router is None or method not in router.methods or not is_moved(error):
+            router = await self._load_router(method) if is_moved(error) else None
+            if router is None:
                 raise
         return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
+
+    async def _load_router(self, method: Method[Any, Any]) -> KeyRouter | None:
+        """Return the router of a method. The state may have begun to need one while the request waited, as during a restart."""
+        await self._load_method(method)
+        return self.key_router if self.key_router is not None and method in self.key_router.methods else None
 
     async def check_access(
         self,
