@@ -136,6 +136,7 @@ class _Users:
     """Event loop of the requests and watchers. It takes turns with the agents, and no fault applies to it."""
 
     is_paused = False
+    returncode = None
 
     def __init__(self, back_end: VirtualBackEnd) -> None:
         self._back_end = back_end
