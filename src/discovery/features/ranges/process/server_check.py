@@ -66,7 +66,7 @@ class ServerCheck:
             await asyncio.sleep(CHECK_SECONDS / 2)
             self._update()
             if self.freshness.is_behind(runtime.monotonic()):
-                for peer in set(self._list_peers()) - self._asked:
+                for peer in sorted(set(self._list_peers()) - self._asked):
                     self._asked.add(peer)
                     tasks.spawn(self._ask(peer))
 
