@@ -170,6 +170,7 @@ class Fleet:
         self.parts: list[Part] = []
         self.machines: list[Machine] = []
         self.retired: list[Machine] = []
+        self.has_range = False
         self.prefixes = ["main/"]
         """Prefixes of the keys in use, one for each Raft group."""
         self.faults: list[Fault] = []

@@ -19,12 +19,13 @@ from .faults import Faults
 from .fleet import Fleet
 from .keys import Keys
 from .operators import Operators
+from .ranges import Ranges
 from .services import Services
 from .steps import KINDS
 from .tokens import Tokens
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Keys, Tokens, Services, Watchers)
+PARTS: Final = (Operators, Faults, Ranges, Keys, Tokens, Services, Watchers)
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -93,6 +94,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
     with contextlib.ExitStack() as stack:
         folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER)))
         fleet = Fleet(folder, stack.enter_context(run_virtual_agents(seed)), random.Random(f"fleet {seed}"))
+        fleet.has_range = seed % 2 == 0
         fleet.parts = [part(fleet) for part in PARTS]
         try:
             with fleet.running():

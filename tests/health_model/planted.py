@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 from unittest import mock
 
+from discovery.features.ranges.logic.freshness import Freshness
 from discovery.local import services
 from discovery.local.tag_overrides import TagOverrides
 from discovery.model.filters import evaluation
@@ -33,6 +34,7 @@ async def _keep_former_server(reconciler: Reconciler, client: object) -> bool:
 BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "lost-log-votes": {(Raft, "__init__"): _trust_empty_log},
     "lost-log-never-returns": {(Raft, "_begin_rebuild"): lambda raft: None},
+    "range-trusts-stuck-server": {(Freshness, "list_fresher"): lambda freshness, now: []},
     "filter-matches-missing-key": {
         (evaluation, "_match_map_value"): lambda key, matches: lambda mapping: key not in mapping or matches(mapping[key])
     },
