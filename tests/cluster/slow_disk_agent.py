@@ -1,28 +1,23 @@
-"""Agent whose writes of the log and of received snapshots wait while the file in the first argument exists."""
+"""Agent process whose writes wait while the file in the first argument exists. In virtual time, use `virtual_disks`."""
 
 import runpy
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
-from discovery.storage.log import LogStore
-from discovery.storage.snapshots import Receiver
+from discovery.storage.disk import Disk, use_disk
 
 
-def delay(owner: type, name: str, marker: Path) -> None:
-    original = getattr(owner, name)
+class StalledDisk(Disk):
+    def __init__(self, marker: Path) -> None:
+        self._marker = marker
 
-    def delayed(*arguments: Any) -> Any:
-        while marker.exists():
+    def admit_write(self, path: Path, size: int) -> None:
+        # Other files are written on the event loop.
+        while "raft" in path.parts and self._marker.exists():
             time.sleep(0.01)
-        return original(*arguments)
-
-    setattr(owner, name, delayed)
 
 
 if __name__ == "__main__":
-    path = Path(sys.argv.pop(1))
-    delay(LogStore, "append", path)
-    delay(Receiver, "write", path)
-    runpy.run_module("discovery", run_name="__main__")
+    with use_disk(StalledDisk(Path(sys.argv.pop(1)))):
+        runpy.run_module("discovery", run_name="__main__")

@@ -49,6 +49,7 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
 from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
+from .virtual_disks import VirtualDisk
 from .virtual_links import Links
 from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
 
@@ -123,6 +124,7 @@ class _VirtualProcess:
         self._globals = _Globals([], logging.WARNING, self._output, self._output, threading.excepthook)
         self.returncode: int | None = None
         self.loop = VirtualTimeLoop(seed, back_end.now(), self._start_child)
+        self.loop.disk = back_end.find_disk(agent)
         self._main = self.loop.create_task(self._run(agent.command()[len(agent.program) + 1 :]), context=contextvars.Context())
 
     async def _run(self, flags: list[str]) -> int:
@@ -460,6 +462,7 @@ class VirtualBackEnd(BackEnd):
         self._timeout: BaseException | None = None
         self.workers: list[_Worker] = []
         self.links = Links(self.now)
+        self._disks: dict[Path, VirtualDisk] = {}
         self._shared_addresses = self._list_addresses(128)
         rng, virtual = random.Random(), VirtualClock(self.now)
         clock = SimpleNamespace(**vars(time) | {"time": virtual.time, "time_ns": virtual.time_ns})
@@ -502,6 +505,9 @@ class VirtualBackEnd(BackEnd):
         except BaseException as error:
             self._timeout = error
             raise
+
+    def find_disk(self, agent: Agent) -> VirtualDisk:
+        return self._disks.setdefault(agent.data_dir, VirtualDisk(agent.data_dir))
 
     def create_address(self) -> str:
         return next(self._addresses if self._is_in_test else self._shared_addresses)
@@ -601,6 +607,13 @@ def current_links() -> Links:
     back_end = current_back_end()
     assert isinstance(back_end, VirtualBackEnd), "faults of links need virtual time"
     return back_end.links
+
+
+def disk_of(agent: Agent) -> VirtualDisk:
+    """Return the disk of an agent in virtual time. It exists before the start, and keeps its faults after a restart."""
+    back_end = current_back_end()
+    assert isinstance(back_end, VirtualBackEnd), "faults of disks need virtual time"
+    return back_end.find_disk(agent)
 
 
 @contextlib.contextmanager

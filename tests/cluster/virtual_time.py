@@ -17,7 +17,10 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
+from discovery.storage.disk import use_disk
 from discovery.tasks.runtime import Runtime, StartChild, start_process, use_runtime
+
+from .virtual_disks import WRITE_SECONDS, VirtualDisk
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -30,8 +33,7 @@ OpenSSL verifies certificates against the real time. It accepts those that agent
 for a day.
 """
 _MIN_STEP_SECONDS: Final = 1e-6
-_DISK_SECONDS: Final = 0.001
-"""Duration of a write to the Raft log. Since the clock must advance, watchers see the state after every log entry."""
+_HANG_CHECK_SECONDS: Final = 0.05
 _CONNECT_MILLISECONDS: Final = 3000
 """Real time to wait for a connection on loopback. It passes only if the queue of the listener is full."""
 _MAX_BUSY_ITERATIONS: Final = 1_000_000
@@ -107,15 +109,19 @@ class ManualClock(VirtualClock):
 class _TimedWorker:
     """Worker whose jobs run on the loop, each after the duration of a write."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: "VirtualTimeLoop") -> None:
         self._loop = loop
         self._is_stopped = False
 
     def submit(self, job: Callable[[], None]) -> None:
-        self._loop.call_later(_DISK_SECONDS, self._run, job)
+        self._loop.call_later(self._loop.disk.draw_write_seconds(), self._run, job)
 
     def _run(self, job: Callable[[], None]) -> None:
-        if not self._is_stopped:
+        if self._is_stopped:
+            return
+        if self._loop.disk.is_hanging:
+            self._loop.call_later(_HANG_CHECK_SECONDS, self._run, job)
+        else:
             job()
 
     def stop(self) -> None:
@@ -136,6 +142,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             secret_rng=self.rng,
             start_worker=self._start_worker,
         )
+        self.disk = VirtualDisk()
+        """Disk of the code on this loop. Loops of one machine share it."""
         self.due = self._now = now
         """`due`: time at which the next turn has work, even if no socket is ready."""
         self.signal_handlers: dict[int, Callable[[], object]] = {}
@@ -149,7 +157,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self.run_until_complete(work)
 
     def run_forever(self) -> None:
-        with use_runtime(self.runtime):
+        with use_runtime(self.runtime), use_disk(self.disk):
             super().run_forever()
 
     def _start_worker(self, _name: str) -> _TimedWorker:
@@ -219,9 +227,20 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         async def call() -> T:
-            return func(*args)
+            writes = self.disk.writes
+            result = func(*args)
+            if self.disk.writes > writes:
+                await self._wait_for_disk()
+            return result
 
         return self.create_task(call())
+
+    async def _wait_for_disk(self) -> None:
+        """Delay the result of blocking work that has written to a slow or hanging disk."""
+        if (seconds := self.disk.draw_write_seconds()) > WRITE_SECONDS:
+            await asyncio.sleep(seconds)
+        while self.disk.is_hanging and not self.is_disconnected:  # noqa: ASYNC110 (the test sets it outside of this loop)
+            await asyncio.sleep(_HANG_CHECK_SECONDS)
 
 
 def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

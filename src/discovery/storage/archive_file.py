@@ -1,10 +1,10 @@
 """Files for snapshot archives, which contain secrets and may share their disk with the Raft log."""
 
 import errno
-import os
 from pathlib import Path
 from typing import Final
 
+from .disk import measure_space
 from .files import LargeFile
 
 _RESERVE_BYTES: Final = 256 << 20
@@ -25,9 +25,8 @@ class ArchiveFile(LargeFile):
 
 def require_space(directory: Path, size: int) -> None:
     """Raise `OSError` if `size` more bytes in `directory` would leave too little space for the Raft log."""
-    stats = os.statvfs(directory)
-    free = stats.f_bavail * stats.f_frsize
-    reserve = min(_RESERVE_BYTES, int(stats.f_blocks * stats.f_frsize * _RESERVE_FRACTION))
+    free, total = measure_space(directory)
+    reserve = min(_RESERVE_BYTES, int(total * _RESERVE_FRACTION))
     # Some network file systems report no sizes.
-    if stats.f_blocks and free - size < reserve:
+    if total and free - size < reserve:
         raise OSError(errno.ENOSPC, f"{free} bytes are free, expected at least {size + reserve}; free disk space")

@@ -14,6 +14,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from .disk import admit_write
+
 LOG_FILE: Final = "raft.db"
 """Name of the file with the Raft log and vote, in the server's Raft directory."""
 SNAPSHOTS: Final = "snapshots"
@@ -38,6 +40,7 @@ class LargeFile:
         self._unsynced = 0
 
     def write(self, data: bytes) -> None:
+        admit_write(self.path, len(data))
         self._file.write(data)
         self._unsynced += len(data)
         if self._unsynced >= SYNC_BYTES:
@@ -151,6 +154,7 @@ def atomic_write(
     """
     temporary = path.with_name(f".{path.name:.50}.{os.urandom(4).hex()}.tmp")
     try:
+        admit_write(path, len(data))
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(data)
             file.flush()

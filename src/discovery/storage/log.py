@@ -11,6 +11,7 @@ everything older and reports missing or changed data, so the log never becomes s
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import math
 import os
@@ -33,6 +34,7 @@ from discovery.raft.restart import outline
 
 from .acknowledged_writes import AcknowledgedWrites
 from .checkpoints import Checkpointer, checkpoint
+from .disk import admit_write
 from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed, UnsupportedFormat
 from .files import create_private_file, fsync_dir, make_directory
 from .wal import check_wal
@@ -361,6 +363,7 @@ class LogStore:
         self._broken = True
         before = self._hard_state, self._base_index, self._last_index, self._writes
         try:
+            admit_write(self.path, size + WRITE_OVERHEAD)
             if self._checkpointer.is_finished():
                 self._checkpointer.finish(self._database)
             # One statement is a transaction by itself. Each further one would wait for the interpreter lock again.
@@ -374,7 +377,7 @@ class LogStore:
                 self._database.execute("COMMIT")
             self._acknowledged_writes.write(self._writes)
         except (sqlite3.Error, OSError) as error:
-            if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS:
+            if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS and getattr(error, "errno", 0) != errno.ENOSPC:
                 raise StorageFailed(f"{self.path}: {error}") from error
             self._hard_state, self._base_index, self._last_index, self._writes = before
             self._recover_from_full_disk()

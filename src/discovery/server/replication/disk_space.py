@@ -7,7 +7,6 @@ before the disk is full. Results of health checks are accepted too, so that clie
 import asyncio
 import errno
 import logging
-import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ import msgspec
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
+from discovery.storage.disk import measure_space
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics, fields
 
@@ -82,8 +82,7 @@ class DiskSpace:
         usable = self.measure_snapshot_space()
         limit = self._free_bytes - usable
         for chunk in chunks:
-            stats = os.statvfs(self._directory)
-            if stats.f_bavail * stats.f_frsize - len(chunk) < limit:
+            if measure_space(self._directory).free_bytes - len(chunk) < limit:
                 raise OSError(errno.ENOSPC, f"no space left in {self._directory}, except {limit} bytes for the Raft log")
             yield chunk
 
@@ -99,9 +98,8 @@ class DiskSpace:
             await asyncio.sleep(pause)
 
     def _measure(self) -> None:
-        stats = os.statvfs(self._directory)
-        self._free_bytes = stats.f_bavail * stats.f_frsize
-        self._required_bytes = self._reserve.compute_bytes(stats.f_blocks * stats.f_frsize)
+        self._free_bytes, total_bytes = measure_space(self._directory)
+        self._required_bytes = self._reserve.compute_bytes(total_bytes)
 
     def _update(self) -> None:
         values = fields(directory=self._directory, free_bytes=self._free_bytes, required_bytes=self._required_bytes)

@@ -2,7 +2,6 @@
 
 import errno
 import math
-import os
 import sqlite3
 from pathlib import Path
 from typing import Final
@@ -10,6 +9,7 @@ from typing import Final
 from discovery.config.options import History
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
 from discovery.server.replication.disk_space import SpaceReserve
+from discovery.storage.disk import measure_space
 
 _RESERVE_FACTOR: Final = 4
 """Multiple of Raft's reserve that the history leaves free, so that it stops long before a server refuses writes."""
@@ -20,8 +20,8 @@ _MAX_REMOVED_ROWS: Final = 2000
 
 def check_free_space(directory: Path) -> None:
     """Raise `OSError` if the history must not use more of the disk."""
-    stats = os.statvfs(directory)
-    free, required = stats.f_bavail * stats.f_frsize, SpaceReserve().compute_bytes(stats.f_blocks * stats.f_frsize)
+    free, total = measure_space(directory)
+    required = SpaceReserve().compute_bytes(total)
     if free < required * _RESERVE_FACTOR:
         raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required * _RESERVE_FACTOR}")
 
