@@ -222,7 +222,7 @@ def test_unknown_message_and_entry_kinds_are_refused() -> None:
 
 def test_additional_message_fields_are_ignored() -> None:
     """A later version may add fields at the end."""
-    newer = msgspec.msgpack.encode([[4, "a", "b", 3, 17, 0, "something new"]])
+    newer = msgspec.msgpack.encode([[4, "a", "b", 3, 17, 0, None, "something new"]])
     assert m.decode(newer) == [m.HeartbeatReply(ServerId("a"), ServerId("b"), 3, 17)]
 
 

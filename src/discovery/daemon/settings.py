@@ -159,6 +159,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         advertise_port=options.derived.advertise_server_port,
         requires_address_proofs=options.derived.requires_address_proofs,
         bootstrap_expect=options.bootstrap_expect,
+        is_read_replica=options.read_replica,
         raft=raft_options(options),
         snapshots=snapshot_policy(options),
         rpc_hold_time=options.performance.rpc_hold_timeout,

@@ -55,6 +55,7 @@ from .messages import (
     AppendEntries,
     AppendReply,
     Configuration,
+    DiskReport,
     Entry,
     EntryKind,
     HardState,
@@ -120,6 +121,8 @@ class Raft:
         self.leader_id: ServerId | None = None
         self.snapshot = snapshot
         """Newest durable snapshot."""
+        self.disk: DiskReport | None = None
+        """Report for the leader, which the caller keeps up to date."""
         self._timings = options.timings()
         self._now = now
         self._log = build_log(snapshot, entries, options.recent_bytes)
@@ -788,7 +791,7 @@ class Raft:
                 )
 
     def _reply_to_heartbeat(self, leader: ServerId, sequence: int) -> None:
-        self._reply_when_term_durable(HeartbeatReply(self.server_id, leader, self.term, sequence, self._rebuild_id))
+        self._reply_when_term_durable(HeartbeatReply(self.server_id, leader, self.term, sequence, self._rebuild_id, self.disk))
 
     def _refuse_append(self, leader: ServerId, prev_index: int, prev_term: int) -> None:
         hint_index, hint_term = self._log.find_conflict_hint(prev_index, prev_term)

@@ -293,7 +293,7 @@ class Leader:
                 return
             progress.is_rebuilding = False
             self._maybe_commit(now)
-        progress.last_contact = now
+        progress.last_contact, progress.disk = now, message.disk
         if not progress.is_rebuilding:
             progress.acked_round = max(progress.acked_round, message.sequence)
         if progress.finish_round(message.sequence, now):

@@ -87,6 +87,20 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     checksum: str = ""
 
 
+class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a follower reports about its disk. The core only delivers it.
+
+    `can_lead`: it has ample space, and no other reason to refuse the leadership. `is_resting`: it has recently given up the
+    leadership because of its disk. Almost all recent writes to its log took at most `max_write_seconds` (None: unknown), and at
+    least `min_write_seconds`.
+    """
+
+    can_lead: bool = False
+    is_resting: bool = False
+    max_write_seconds: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    min_write_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+
+
 class Envelope(msgspec.Struct, frozen=True, array_like=True):
     """Common fields of all messages."""
 
@@ -138,10 +152,11 @@ class Heartbeat(Envelope, frozen=True, array_like=True, tag=3):
 
 
 class HeartbeatReply(Envelope, frozen=True, array_like=True, tag=4):
-    """Reply to a heartbeat. `rebuild_id` is 0 unless the sender is being rebuilt."""
+    """Reply to a heartbeat. `rebuild_id` is 0 unless the sender is being rebuilt. Release 0.2.0 sends no `disk`."""
 
     sequence: Number
     rebuild_id: Number = 0
+    disk: DiskReport | None = None
 
 
 class RequestVote(Envelope, frozen=True, array_like=True, tag=5):

@@ -14,6 +14,7 @@ from collections import deque
 from typing import NamedTuple
 
 from .errors import InvariantViolated
+from .messages import DiskReport
 
 
 class ProgressState(enum.StrEnum):
@@ -83,6 +84,8 @@ class Progress:
         """Time of the last reply. For a new follower, the time when it was added."""
         self.acked_round = 0
         """Newest heartbeat round that the follower has replied to."""
+        self.disk: DiskReport | None = None
+        """Report in the last reply to a heartbeat."""
         self.sent_commit = 0
         """Highest commit index sent to the follower."""
         self.append_due = True

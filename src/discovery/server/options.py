@@ -53,6 +53,7 @@ class ServerOptions(GroupOptions, frozen=True, kw_only=True):
     requires_address_proofs: bool = False
     """Whether a known server moves only to an address that it has signed, see `replication/address_proofs.py`."""
     bootstrap_expect: int
+    is_read_replica: bool = False
     rpc_hold_time: float = RPC_HOLD_TIME
     session_ttl_min: float = 10.0
     autopilot: AutopilotConfig = AUTOPILOT_DEFAULTS

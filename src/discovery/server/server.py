@@ -172,6 +172,7 @@ class Server:
         self.direct_keys = group.keys
         self._announced_cluster_id = ""
         self._announce_cluster_id()
+        self.replica.hooks.may_lead = lambda: not options.is_read_replica
         self.replica.hooks.require_capability = CapabilityGate(
             self.store,
             peers=lambda: self.replica.configuration.ids(),

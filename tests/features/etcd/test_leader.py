@@ -25,6 +25,16 @@ async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
         assert list(map(type, others)) == [o.DeleteResult, o.Done, o.Done]
 
 
+async def test_low_disk_space_leaves_new_data_to_the_next_leader(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        old = await cluster.leader()
+        replica, backend = old.server.replica, await old.server.context.load_feature("etcd")
+        await write(backend, o.Put(b"a"))
+        replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
+        await wait_until(lambda: bool(replica.disks.find_successor()) or not replica.is_leader, "a successor")
+        assert list(map(type, await write(backend, o.Put(b"b")))) == [o.PutResult]
+
+
 async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         backend = await cluster.nodes[0].server.context.load_feature("etcd")

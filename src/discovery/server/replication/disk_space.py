@@ -69,6 +69,11 @@ class DiskSpace:
         """Free space above the reserve at the last check. Negative below it."""
         return self._free_bytes - self._required_bytes
 
+    @property
+    def is_ample(self) -> bool:
+        """Whether twice the reserve is free, so that writes would not be refused soon."""
+        return self.spare_bytes >= self._required_bytes and not (self.is_low or self.is_full)
+
     def measure_snapshot_space(self) -> int:
         """Return the bytes that a new snapshot may have. Raises `OSError`.
 

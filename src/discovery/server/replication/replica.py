@@ -51,6 +51,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
 from .disk_space import DiskSpace
+from .disk_watch import DiskWatch
 from .log_retention import AppliedEntries, compute_trailing_limit
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
@@ -117,6 +118,8 @@ class Hooks(msgspec.Struct):
     """A change of the Raft configuration was committed."""
     require_capability: Callable[[Capability], None] = lambda capability: None
     """A request needs this capability. Raises `CapabilityUnavailable` if some servers do not know it."""
+    may_lead: Callable[[], bool] = lambda: True
+    """Whether this server would keep the leadership if a leader with a bad disk transferred it."""
     send_snapshot: Callable[[InstallSnapshot], None] = lambda header: None
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None
     failed: Callable[[BaseException], None] = lambda error: None
@@ -188,6 +191,7 @@ class Replica:
         self._log = log
         self._loop = loop
         self.hooks = Hooks()
+        self.disks = DiskWatch(raft, space, lambda: not (self.apply_failure or self.is_unreplayed) and self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
@@ -458,7 +462,12 @@ class Replica:
     def _check_space(self, command: c.Command) -> None:
         """Refuse a command for which there is no space. Raise `NoLeader` if another server can take over and execute it."""
         if not self.space.is_full:
-            self.space.check(command)
+            try:
+                self.space.check(command)
+            except RequestFailed:
+                if self.disks.find_successor():
+                    raise NoLeader from None
+                raise
         elif self._raft.configuration.voters() == {self.server_id}:
             raise RequestFailed(self.space.describe())
         else:
@@ -797,17 +806,25 @@ class Replica:
             # No other write is running: `_next_ready` allows writes only while the writer is idle.
             self._persisted(write_id, messages)
             return
-        entries, hard_state, started = ready.entries, ready.hard_state, runtime.monotonic()
+        entries, hard_state, clock = ready.entries, ready.hard_state, runtime.current().clock.monotonic
+        started = written = clock()
+
+        def write() -> None:
+            nonlocal written
+            self._log_store.append(entries, hard_state)
+            written = clock()
 
         def persisted() -> None:
-            self._metrics.raft_observer.record_log_write(runtime.monotonic() - started)
+            now = clock()
+            self.disks.write_times.record(sum([len(each.data) for each in entries]), started=started, written=written, now=now)
+            self._metrics.raft_observer.record_log_write(now - started)
             if self.is_leader:
-                self._metrics.raft_leader_dispatch_log.observe(runtime.monotonic() - started)
+                self._metrics.raft_leader_dispatch_log.observe(now - started)
                 self._metrics.raft_leader_dispatch_num_logs.set(len(entries))
                 self._update_delays()
             self._persisted(write_id, messages)
 
-        self._writer.submit(lambda: self._log_store.append(entries, hard_state), self._guarded(persisted))
+        self._writer.submit(write, self._guarded(persisted))
 
     def _persisted(self, write_id: int, messages: Sequence[Message]) -> None:
         if self._raft.is_rebuilding:

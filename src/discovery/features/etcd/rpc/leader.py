@@ -121,6 +121,8 @@ class EtcdLeader:
         if not self._replica.space.is_low:
             return await self._propose(requests, revoked, tracker_id)
         refusals = list(map(needs_space, operations))
+        if any(refusals) and self._replica.disks.find_successor():
+            raise NoLeader
         allowed = [each for each, is_refused in zip(requests, refusals, strict=True) if not is_refused]
         results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
         return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]

@@ -35,6 +35,7 @@ class Members:
 
     def report(self) -> ReplicaReport:
         replica, store = self._replica, self._group.store
+        followers = sorted(replica.configuration.voters() - {replica.server_id}) if replica.is_leader else []
         return ReplicaReport(
             id=self._group.replica_id,
             is_leader=replica.leader_ready and not self._group.is_recovering,
@@ -46,6 +47,7 @@ class Members:
             size=store.feature(State).size,
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
+            unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
         )
 
     def _measure_write_rate(self) -> float:

@@ -196,12 +196,15 @@ def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | No
 def choose_new_leader(survey: Survey) -> tuple[Range, RangeReplica] | None:
     """Return a replica that should take over from a leader whose server leads at least two more ranges."""
     views, leaders = survey.list_ranges(), count_leaders(survey)
+    # The replicas of a server share its disk, but not all of them have noticed its fault yet.
+    unfit = {each.server for view in views if view.leader for each in view.staying if each.id in view.leader.unfit_to_lead}
     options = [
         (leaders[old.server] - leaders[new.server], view.row, new)
         for view in (views if _are_settled(views) and not survey.table.moves else ())
         for old in view.staying
         for new in view.staying
         if view.leader and old.id == view.leader.id and not survey.is_vacated(new.server)
+        if new.server not in unfit
     ]
     best = max(options, key=lambda option: option[0], default=None)
     return (best[1], best[2]) if best and best[0] >= 2 else None

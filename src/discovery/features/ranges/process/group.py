@@ -86,6 +86,13 @@ class RangeGroup(GroupContext):
         """Whether other replicas must serve the requests, because their servers know later tokens and sessions."""
         return self.host.server_check.is_outdated.is_set() and bool(self.list_fresher_voters())
 
+    def may_lead(self) -> bool:
+        """Return whether this replica would keep the leadership, instead of handing it over at once."""
+        row = self.host.table.find_range(self.range_id)
+        return not self.is_outdated and any(
+            each.id == self.replica_id and not each.leaving for each in (row.replicas if row else ())
+        )
+
     def list_fresher_voters(self) -> list[ServerId]:
         """Return the voters whose servers are fresher. A leader omits silent ones: the range would otherwise be unavailable."""
         replica, fresher = self.replica, self.host.server_check.freshness.list_fresher(runtime.monotonic())
@@ -181,6 +188,7 @@ class RunningReplica:
             host=host,
             lock_delays=parts.lock_delays,
         )
+        replica.hooks.may_lead = group.may_lead
         kv.install(group, lambda command: group.prepare(command))
         events.install_changes(group)
         for feature in store.schema.features:

@@ -149,6 +149,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     `members` is the Raft configuration that the replica knows. Only a leader knows their health. `last_term` and `last_index`
     describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
     too large into halves. `is_outdated`: it serves no requests, because its server does not know the present tokens and sessions.
+    `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
     """
 
     id: int
@@ -163,6 +164,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     write_rate: float = 0.0
     split_key: str = ""
     is_outdated: bool = False
+    unfit_to_lead: tuple[int, ...] = ()
 
 
 class ServerReport(Record, frozen=True, kw_only=True):

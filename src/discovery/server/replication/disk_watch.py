@@ -1,0 +1,177 @@
+"""The rule by which leadership leaves a server whose disk is nearly full or much slower than those of the other voters.
+
+Followers describe their disks in their replies to heartbeats, and the leader compares them with its own. Leadership does not move
+back and forth, because a successor must meet stricter limits than those at which a leader leaves.
+"""
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
+
+from discovery.model.errors import NoLeader, RequestFailed
+from discovery.model.identifiers import ServerId
+from discovery.raft.core import Raft
+from discovery.raft.messages import DiskReport
+from discovery.raft.quorum import majority
+from discovery.tasks import runtime
+from discovery.telemetry import fields
+
+from .disk_space import DiskSpace
+
+_CHECK_SECONDS: Final = 1.0
+_SLOW_SECONDS: Final = 0.1
+"""Time of a write below which a disk is never slow, however fast the others are."""
+_SLOW_FACTOR: Final = 5
+_PERIODS: Final = 10
+"""Periods over which writes are judged. A period has at least one write, and lasts at least `_CHECK_SECONDS`."""
+_OUTLIERS: Final = 2
+_WRITE_BYTES: Final = 256 << 10
+"""Size above which a write counts as several. A busy leader writes more at once than it sends to a follower."""
+_LAG_FACTOR: Final = 10
+"""Multiple of the event loop's lag that a write may spend waiting for the processor or the interpreter lock."""
+_IDLE_SECONDS: Final = 600.0
+"""Time without a write after which a disk no longer counts as slow. It may have been replaced or relieved since."""
+_RETRY_SECONDS: Final = 60.0
+"""Time for which a server is passed over after a failed transfer, during which the group has accepted no writes."""
+_MIN_REST_SECONDS: Final = 60.0
+_MAX_REST_SECONDS: Final = 3600.0
+
+
+class WriteTimes:
+    """Two estimates of the time that the disk needs for a write of the log. Times are seconds."""
+
+    def __init__(self) -> None:
+        self._lower: deque[float] = deque(maxlen=_PERIODS)
+        self._upper: deque[float] = deque(maxlen=_PERIODS)
+        self._period_end = -math.inf
+        self._count, self._units, self._seconds, self._lag = 0, 0.0, 0.0, 0.0
+
+    def record(self, size: int, *, started: float, written: float, now: float) -> None:
+        """Add a write of `size` bytes that its thread has ended at `written`, and that the event loop has noticed `now`."""
+        self._count += 1
+        self._units += max(1.0, size / _WRITE_BYTES)
+        self._seconds += written - started
+        self._lag += now - written
+        if now >= self._period_end:
+            self._lower.append(self._seconds / self._units if self._seconds > _LAG_FACTOR * self._lag else 0.0)
+            self._upper.append(self._seconds / self._count)
+            self._period_end = now + _CHECK_SECONDS
+            self._count, self._units, self._seconds, self._lag = 0, 0.0, 0.0, 0.0
+
+    def expire(self, now: float) -> None:
+        if now >= self._period_end + _IDLE_SECONDS:
+            self._lower.clear()
+
+    @property
+    def at_least(self) -> float:
+        """Time that the disk itself has needed in almost all periods. 0 until there are enough of them."""
+        return sorted(self._lower)[_OUTLIERS] if len(self._lower) == _PERIODS else 0.0
+
+    @property
+    def at_most(self) -> float | None:
+        """Time that has sufficed in almost all periods. None before the first write."""
+        return sorted(self._upper)[-1 - _OUTLIERS] if len(self._upper) == _PERIODS else max(self._upper, default=None)
+
+
+class Follower(NamedTuple):
+    """Voter that replies and has the log. `round_trip` is in seconds. Release 0.2.0 reports no `disk`."""
+
+    id: ServerId
+    disk: DiskReport | None
+    round_trip: float
+
+    @property
+    def write_seconds(self) -> float:
+        return math.inf if self.disk is None or self.disk.max_write_seconds is None else self.disk.max_write_seconds
+
+
+def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool, write_seconds: float) -> ServerId | None:
+    """Return the follower that should take over from a leader with this disk, or None."""
+    if is_low:
+        # Release 0.2.0 may have no space either, but it never hands the leadership back.
+        able = [each for each in followers if each.disk is None or each.disk.can_lead]
+    else:
+        faster = [each for each in followers if _SLOW_FACTOR * each.write_seconds + each.round_trip < write_seconds]
+        # Otherwise each commit would still wait for a slow disk or a distant server.
+        is_useful = write_seconds >= _SLOW_SECONDS and len(faster) >= majority(voters)
+        able = [each for each in faster if is_useful and each.disk and each.disk.can_lead and not each.disk.is_resting]
+    best = min(able, key=lambda each: (each.disk is None, each.write_seconds + each.round_trip), default=None)
+    return best.id if best else None
+
+
+class DiskWatch:
+    """Reports the disk of one replica, and applies the rule while it leads. `may_lead` has all conditions except the disk."""
+
+    def __init__(self, raft: Raft, space: DiskSpace, may_lead: Callable[[], bool], log: logging.Logger) -> None:
+        self._raft = raft
+        self._space = space
+        self._may_lead = may_lead
+        self._log = log
+        self._contact_seconds = raft.options.timings().lease_timeout
+        self.write_times = WriteTimes()
+        self._earlier_commit = self._checked_commit = 0
+        """Commit indexes at the last two checks. A follower that lacks the earlier one is behind, not only distant."""
+        self._failed_at: dict[ServerId, float] = {}
+        self._rest_seconds = 0.0
+        self._rest_end = -math.inf
+        raft.disk = DiskReport()
+
+    async def run(self, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
+        """Check the disk until the task is cancelled. `transfer` is `Replica.transfer_leadership`."""
+        times = self.write_times
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            self._earlier_commit, self._checked_commit = self._checked_commit, self._raft.commit_index
+            times.expire(runtime.monotonic())
+            if successor := self.find_successor():
+                # The successor must not receive the earlier report.
+                self._raft.disk = DiskReport()
+                await self._leave(successor, transfer)
+            can_lead, is_resting = self._space.is_ample and self._may_lead(), runtime.monotonic() < self._rest_end
+            self._raft.disk = DiskReport(can_lead, is_resting, times.at_most, times.at_least)
+
+    def find_successor(self) -> ServerId | None:
+        """Return the voter to which this leader is about to transfer its leadership, or None."""
+        raft, now = self._raft, runtime.monotonic()
+        # With a full disk, the replica has begun a transfer already.
+        if not raft.has_committed_in_term() or self._space.is_full:
+            return None
+        voters = raft.configuration.voters()
+        followers = [
+            Follower(peer, progress.disk, progress.window.round_trip)
+            for peer, progress in raft.progress.items()
+            if peer in voters and progress.acked_round and now - progress.last_contact <= self._contact_seconds
+            if progress.counted_match >= max(1, self._earlier_commit)
+            if now - self._failed_at.get(peer, -math.inf) >= _RETRY_SECONDS
+        ]
+        return choose_successor(followers, voters=len(voters), is_low=self._space.is_low, write_seconds=self.write_times.at_least)
+
+    def would_keep_leadership(self, server_id: ServerId) -> bool:
+        """Return whether this leader may hand over to a follower without need, such as for balance."""
+        progress = self._raft.progress.get(server_id)
+        if progress is None or (disk := progress.disk) is None or disk.is_resting or not disk.can_lead:
+            return False
+        return disk.min_write_seconds < max(_SLOW_SECONDS / 2, 2 * (self.write_times.at_most or 0.0))
+
+    async def _leave(self, successor: ServerId, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
+        if self._space.is_low:
+            self._log.warning("transferring leadership, the disk is nearly full; free disk space", extra=fields(to=successor))
+        else:
+            self._log.warning(
+                "transferring leadership, the disk is much slower than those of the other servers; check it and its other users",
+                extra=fields(to=successor, write_ms=round(self.write_times.at_least * 1000)),
+            )
+        try:
+            await transfer(successor)
+        except (NoLeader, RequestFailed) as error:
+            self._failed_at[successor] = runtime.monotonic()
+            values = fields(to=successor, error=error, retry_seconds=_RETRY_SECONDS)
+            self._log.warning("failed to transfer leadership, will retry", extra=values)
+            return
+        # A disk may be slow only while its server leads. Then each round through the servers takes twice as long as the last.
+        is_repeated = runtime.monotonic() < self._rest_end + _MAX_REST_SECONDS
+        self._rest_seconds = min(2 * self._rest_seconds, _MAX_REST_SECONDS) if is_repeated else _MIN_REST_SECONDS
+        self._rest_end = runtime.monotonic() + self._rest_seconds
