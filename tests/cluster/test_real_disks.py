@@ -34,7 +34,7 @@ def measure_writes(agent: Agent) -> float:
 @contextlib.contextmanager
 def delay_fsyncs(server: Agent) -> Iterator[None]:
     assert server.process is not None
-    targets = [f"--attach={process.pid}" for process in (server.process, *list_range_processes(server))]
+    targets = [f"--attach={pid}" for pid in (server.process.pid, *(each.pid for each in list_range_processes(server)))]
     calls = ["--trace=fsync,fdatasync", f"--inject=fsync,fdatasync:delay_enter={DELAY_SECONDS}s"]
     with subprocess.Popen([needs_strace(), "-qfo", os.devnull, *calls, *targets]) as strace:
         try:
