@@ -107,6 +107,9 @@ class Part:
     def close(self) -> None:
         """Release what `prepare` or the steps have opened."""
 
+    def before_start(self, machine: Machine) -> None:
+        """Remove what would keep an agent from starting."""
+
     def on_start(self, machine: Machine) -> None:
         """Note that an agent has started."""
 
@@ -234,6 +237,8 @@ class Fleet:
     def start(self, machine: Machine) -> None:
         machine.config["retry_join"] = [server.address for server in self.servers]
         machine.write_config()
+        for part in self.parts:
+            part.before_start(machine)
         machine.start()
         for part in self.parts:
             part.on_start(machine)

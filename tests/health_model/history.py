@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
+from .disks import Disks
 from .faults import Faults
 from .fleet import Fleet
 from .keys import Keys
@@ -25,7 +26,7 @@ from .steps import KINDS
 from .tokens import Tokens
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Ranges, Keys, Tokens, Services, Watchers)
+PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers)
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)

@@ -11,6 +11,7 @@ from discovery.local.tag_overrides import TagOverrides
 from discovery.model.filters import evaluation
 from discovery.raft.core import Raft
 from discovery.server.leader.reconcile import Reconciler
+from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
@@ -40,6 +41,8 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     },
     "registration-ends-maintenance": {(services.LocalState, "add_service"): _replace_maintenance},
     "new-tags-reverted": {(TagOverrides, "may_adopt"): lambda overrides, remote: remote.enable_tag_override},
+    "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
+    "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _keep_former_server},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
 }
