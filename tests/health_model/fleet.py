@@ -278,6 +278,9 @@ class Fleet:
         self.note(f"{fault.machine}: {fault.kind} {fault.peers or ''}")
 
     def end_fault(self, fault: Fault) -> None:
+        if fault not in self.faults:
+            # The start of an agent also ends the fault of its full disk.
+            return
         self.note(f"{fault.machine}: no longer {fault.kind}")
         self.faults.remove(fault)
         fault.end()
