@@ -24,11 +24,7 @@ class AcknowledgedWrites:
 
     def read(self) -> int:
         """Return the stored count, or 0 if it is missing or damaged."""
-        data = os.pread(self._file, _RECORD.size, 0)
-        if len(data) < _RECORD.size:
-            return 0
-        count, checksum = _RECORD.unpack(data)
-        return count if zlib.crc32(data[:8]) == checksum else 0
+        return decode_count(os.pread(self._file, _RECORD.size, 0))
 
     def write(self, count: int) -> None:
         packed = count.to_bytes(8, "little")
@@ -41,3 +37,11 @@ class AcknowledgedWrites:
 
     def close(self) -> None:
         os.close(self._file)
+
+
+def decode_count(data: bytes) -> int:
+    """Return the count in the content of the file, or 0 if that is damaged."""
+    if len(data) < _RECORD.size:
+        return 0
+    count, checksum = _RECORD.unpack_from(data)
+    return count if zlib.crc32(data[:8]) == checksum else 0

@@ -47,6 +47,8 @@ COMPACTION_STEP_BYTES = 16 << 20
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
 OWNER = "server-id"
+CHECKSUM_SUFFIX = "-crc"
+"""End of the key under which the table `meta` has the checksum of another value. Release 0.2.0 stores none."""
 
 _DISK_ERRORS = frozenset(
     {
@@ -102,7 +104,7 @@ class LogStore:
         self._reader_lock = threading.Lock()
         try:
             make_directory(path.parent)
-            self._lock = _lock(path.with_name(path.name + ".lock"))
+            self._lock = lock_log(path)
         except OSError as error:
             raise StorageFailed(f"cannot use {path.parent}: {error}") from error
         try:
@@ -323,7 +325,7 @@ class LogStore:
                 raise UnsupportedFormat(f"{self.path} has the {reason}; {NEWER_FORMAT_ADVICE}")
             raise CorruptLog(self.path, None, reason)
         row = self._database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
-        if row is None or _state_crc(*row[:5]) != row[5]:
+        if row is None or compute_state_crc(*row[:5]) != row[5]:
             raise CorruptLog(self.path, None, "the row with term and vote is missing or invalid")
         self._hard_state = HardState(row[0], row[1])
         self._base_index, self._last_index, self._writes = row[2:5]
@@ -346,7 +348,7 @@ class LogStore:
         values = (self._hard_state.term, self._hard_state.vote, self._base_index, self._last_index, self._writes)
         self._database.execute(
             "UPDATE state SET term = ?, vote = ?, base_index = ?, last_index = ?, writes = ?, crc = ?",
-            (*values, _state_crc(*values)),
+            (*values, compute_state_crc(*values)),
         )
 
     @contextmanager
@@ -400,14 +402,14 @@ class LogStore:
         index, term, kind, _, data, crc = row
         if index != expected:
             raise CorruptLog(self.path, expected, f"the entry is missing, the next one is {index}")
-        if not _has_valid_types(row) or _entry_crc(*row[:5]) != crc:
+        if not _has_valid_types(row) or compute_entry_crc(*row[:5]) != crc:
             raise CorruptLog(self.path, index, "checksum mismatch")
         return Entry(index, term, EntryKind(kind), data)
 
 
-def _lock(path: Path) -> int:
-    """Lock the file at `path`. The lock lasts until the returned descriptor is closed."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+def lock_log(path: Path) -> int:
+    """Lock the log at `path` until the returned descriptor is closed. Raise `DataDirectoryLocked` or `OSError`."""
+    descriptor = os.open(path.with_name(path.name + ".lock"), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
@@ -424,13 +426,13 @@ def _create(database: sqlite3.Connection, path: Path) -> None:
     for statement in SCHEMA:
         database.execute(statement)
     database.execute("INSERT INTO meta VALUES ('format', ?)", (FORMAT_VERSION,))
-    database.execute("INSERT INTO state VALUES (1, 0, '', 0, 0, 0, ?)", (_state_crc(0, "", 0, 0, 0),))
+    database.execute("INSERT INTO state VALUES (1, 0, '', 0, 0, 0, ?)", (compute_state_crc(0, "", 0, 0, 0),))
     database.execute("COMMIT")
     fsync_dir(path.parent)
 
 
 def _to_row(entry: Entry, write: int) -> _Row:
-    crc = _entry_crc(entry.index, entry.term, entry.kind, write, entry.data)
+    crc = compute_entry_crc(entry.index, entry.term, entry.kind, write, entry.data)
     return entry.index, entry.term, int(entry.kind), write, entry.data, crc
 
 
@@ -438,11 +440,15 @@ def _has_valid_types(row: _Row) -> bool:
     return isinstance(row[4], bytes) and all(isinstance(value, int) for value in row[:4])
 
 
-def _entry_crc(index: int, term: int, kind: int, write: int, data: bytes) -> int:
+def compute_meta_crc(value: bytes) -> bytes:
+    return zlib.crc32(value).to_bytes(4, "little")
+
+
+def compute_entry_crc(index: int, term: int, kind: int, write: int, data: bytes) -> int:
     return zlib.crc32(data, zlib.crc32(struct.pack("<qqqq", index, term, kind, write)))
 
 
-def _state_crc(term: int, vote: str, base_index: int, last_index: int, writes: int) -> int:
+def compute_state_crc(term: int, vote: str, base_index: int, last_index: int, writes: int) -> int:
     return zlib.crc32(vote.encode(), zlib.crc32(struct.pack("<qqqq", term, base_index, last_index, writes)))
 
 

@@ -18,6 +18,7 @@ from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
+from discovery.storage.replacement import finish_replacement
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
@@ -165,6 +166,7 @@ def open_storage(
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
     """
     store = create_store(schema)
+    finish_replacement(directory)
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         log_store.claim(server_id)

@@ -1,0 +1,132 @@
+"""Replacement of a server's log and snapshots, which keeps the previous files in a folder beside them.
+
+1. The new files are written to `replacement.partial/new`, beside an empty folder for the previous ones.
+2. The folder is renamed to `replacement`. A crash before this changes nothing, and after it the next start does the rest.
+3. The previous files move into their folder, and that moves out of `replacement`.
+4. The new files move into their place.
+
+All functions block, and raise `OSError` or `StorageError`. The log must be closed.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+from discovery.model.identifiers import ServerId
+from discovery.raft.messages import UNKNOWN_VOTE, HardState
+
+from .damaged_log import DamagedLog
+from .files import LOG_FILE, SNAPSHOTS, fsync_dir, make_directory
+from .log import LogStore, lock_log
+from .snapshots import SnapshotStore
+
+DAMAGED: Final = "damaged"
+"""Reason for files that have failed a check. `operator recover` reads those, and no others."""
+REPLACEMENT: Final = "replacement"
+_NEW: Final = "new"
+_FILES: Final = (LOG_FILE, f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", f"{LOG_FILE}-journal", f"{LOG_FILE}.mark", SNAPSHOTS)
+
+
+def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Path:
+    """Move the log and the snapshots to the folder `<reason>-<number>` in `directory`, and return that folder.
+
+    The server gets an empty log with `UNKNOWN_VOTE`. So it founds no cluster, and votes only when a leader has rebuilt it.
+    At most one earlier folder with this reason remains, and only if it has later entries than the new one.
+    """
+
+    def create_empty_log(new: Path) -> None:
+        with closing(LogStore(new / LOG_FILE)) as log:
+            log.claim(server_id)
+            log.append([], HardState(1, UNKNOWN_VOTE))
+
+    finish_replacement(directory)
+    number = max(map(_get_number, list_set_aside(directory, reason)), default=0) + 1
+    folder = replace_files(directory, f"{reason}-{number}", create_empty_log)
+    _prune(list_set_aside(directory, reason))
+    return folder
+
+
+def list_set_aside(directory: Path, reason: str = DAMAGED) -> list[Path]:
+    """Return the folders that `set_aside` has created for this reason, oldest first."""
+    return sorted((path for path in directory.glob(f"{reason}-*") if _get_number(path) and path.is_dir()), key=_get_number)
+
+
+def replace_files(directory: Path, name: str, create: Callable[[Path], None]) -> Path:
+    """Replace log and snapshots by the durable ones that `create` writes to a folder. Return the folder `name` with the old."""
+    partial = directory / f"{REPLACEMENT}.partial"
+    with _locked(directory):
+        _finish(directory)
+        try:
+            make_directory(partial / name)
+            create(partial / _NEW)
+            fsync_dir(partial / _NEW)
+            partial.rename(directory / REPLACEMENT)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+        fsync_dir(directory)
+        _finish(directory)
+    return directory / name
+
+
+def finish_replacement(directory: Path) -> None:
+    """Finish or undo a replacement that a crash has interrupted. Call this before the log is opened."""
+    if any(directory.glob(f"{REPLACEMENT}*")):
+        with _locked(directory):
+            _finish(directory)
+
+
+def _finish(directory: Path) -> None:
+    replacement = directory / REPLACEMENT
+    shutil.rmtree(replacement.with_suffix(".partial"), ignore_errors=True)
+    if not replacement.exists():
+        return
+    for previous in [path for path in replacement.iterdir() if path.name != _NEW]:
+        _move(_FILES, directory, previous)
+        _move((previous.name,), replacement, directory)
+    # The database leaves first and arrives last, so that it is never opened without its other files.
+    _move(_FILES[::-1], replacement / _NEW, directory)
+    shutil.rmtree(replacement)
+    fsync_dir(directory)
+
+
+def _move(names: tuple[str, ...], source: Path, target: Path) -> None:
+    for name in names:
+        if os.path.lexists(source / name):
+            (source / name).rename(target / name)
+            fsync_dir(target)
+            fsync_dir(source)
+
+
+def _prune(folders: list[Path]) -> None:
+    """Delete all but the newest folder and the one with the latest entry, which has the data if no rebuild came between."""
+    if len(folders) > 1:
+        latest = max(reversed(folders), key=_find_last_entry)
+        for folder in folders[:-1]:
+            if folder != latest:
+                shutil.rmtree(folder)
+
+
+def _find_last_entry(folder: Path) -> tuple[int, int]:
+    entries = [(term, index) for index, term in DamagedLog(folder / LOG_FILE).terms.items()]
+    snapshots = [(meta.term, meta.index) for meta in SnapshotStore(folder / SNAPSHOTS).list()]
+    return max(entries + snapshots, default=(0, 0))
+
+
+def _get_number(path: Path) -> int:
+    """Return the number at the end of a name, or 0."""
+    number = path.name.rpartition("-")[2]
+    return int(number) if number.isdecimal() else 0
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    descriptor = lock_log(directory / LOG_FILE)
+    try:
+        yield
+    finally:
+        os.close(descriptor)
