@@ -103,3 +103,26 @@ def needs_strace() -> str:
     if result.returncode:
         pytest.skip(f"strace may not trace here: {result.stderr.decode().strip()}")
     return strace
+
+
+def list_raft_files(directory: Path) -> list[Path]:
+    """Return the log files and snapshots in a Raft directory that have content."""
+    files = [directory / name for name in ("raft.db", "raft.db-wal", "raft.db.mark")] + sorted(directory.glob("snapshots/*"))
+    return [path for path in files if path.exists() and path.stat().st_size]
+
+
+def damage_file(path: Path, kind: str, place: float) -> None:
+    """Flip a bit, or cut the file off. `place` is a fraction of its size, below 1."""
+    position, bit = divmod(int(place * 8 * path.stat().st_size), 8)
+    if kind == "flip":
+        flip_bit(path, position, bit)
+    else:
+        cut(path, position)
+
+
+def flip_in(directory: Path, text: bytes) -> None:
+    """Flip a bit in each copy of `text` in the log files of a Raft directory."""
+    contents = {path: path.read_bytes() for path in directory.glob("raft.db*")}
+    assert any(text in content for content in contents.values())
+    for path, content in contents.items():
+        path.write_bytes(content.replace(text, bytes([text[0] ^ 1]) + text[1:]))

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import IO
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE
+from discovery.storage.damaged_log import DamagedLog
+from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner
-from discovery.storage.log import OWNER, LogStore
+from discovery.storage.log import LogStore
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -153,12 +155,16 @@ class DataDirectory:
             )
 
     def _read_log_owner(self) -> str:
-        """Return the ID of the server whose Raft log is in the directory, or "". Raises `StorageError`."""
+        """Return the ID of the server whose Raft log is in the directory, or "" if none can be read. Raises `StorageError`."""
         file = self.path / "raft" / LOG_FILE
         if not file.exists():
             return ""
-        with closing(LogStore(file)) as log:
-            return (log.get_meta(OWNER) or b"").decode()
+        try:
+            with closing(LogStore(file)) as log:
+                return log.read_owner() or ""
+        except CorruptLog:
+            with _using(file):
+                return DamagedLog(file).owner or ""
 
 
 @contextmanager

@@ -70,7 +70,7 @@ from .replication.address_proofs import AddressProofs
 from .replication.bootstrap import Bootstrap
 from .replication.capability_gate import CapabilityGate
 from .replication.catch_up import CatchUpMonitor, StallMonitor
-from .replication.quorum_monitor import QuorumMonitor
+from .replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from .replication.raft_node import Storage
 from .replication.replica import Replica
 from .replication.snapshots import SnapshotPolicy
@@ -634,4 +634,6 @@ class Server:
             return self._stalls.reason
         if self.replica.configuration.servers:
             return self._quorum.reason
+        if not self.replica.is_uninitialized:
+            return f"this server has no log, and waits for a leader to send it: {RECOVERY_ADVICE}"
         return self._bootstrap.waiting_for or "this server is not in a cluster yet; check retry_join and bootstrap_expect"

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from discovery.model.identifiers import ServerId
-from discovery.raft.messages import Entry, EntryKind
+from discovery.raft.messages import Entry, EntryKind, HardState
 
 from .acknowledged_writes import decode_count
 from .errors import CorruptLog
@@ -23,9 +23,9 @@ from .log import CHECKSUM_SUFFIX, OWNER, compute_entry_crc, compute_meta_crc, co
 from .wal import FRAME_HEADER_SIZE, HEADER_SIZE
 
 _PAGE_SIZE: Final = 4096
-_ROOT_PAGES: Final = range(2, 6)
-"""Pages that can be the root of one of the three tables. With `auto_vacuum`, page 2 is not."""
-_TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = 5, 10, 13
+_ENTRIES_ROOT, _STATE_ROOT, _META_ROOT = 2, 3, 4
+"""First pages of the tables, in the order of `log.SCHEMA`."""
+_TABLE_INTERIOR, _TABLE_LEAF = 5, 13
 _MAX_LOCAL: Final = _PAGE_SIZE - 35
 _MIN_LOCAL: Final = (_PAGE_SIZE - 12) * 32 // 255 - 23
 """Limits of the part of a row that is stored in its leaf, in bytes."""
@@ -43,24 +43,40 @@ class _Position(NamedTuple):
     offset: int
 
 
+class _State(NamedTuple):
+    write: int = 0
+    term: int = 0
+    vote: str = ""
+    base_index: int = 0
+    last_index: int = 0
+
+
 class DamagedLog:
     """Intact rows of the log at `path`, of which any file may be missing. The methods block, and raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._frames = _read_frames(_read_file(path.with_name(path.name + "-wal")))
+        frames = _read_frames(_read_file(path.with_name(path.name + "-wal")))
+        self._frames = dict(frames)
+        self._acknowledged = decode_count(_read_file(path.with_name(path.name + ".mark")))
         self._positions: dict[int, _Position] = {}
-        self._meta: dict[str, bytes] = {}
-        self._writes = 0
-        self.term = 0
-        """Highest term that the server has seen. 0 if that row is damaged."""
-        self.last_index = 0
+        self._meta = self._read_meta()
+        self._state = max(self._find_states(self._read_page(_STATE_ROOT)), default=_State())
+        self._writes = self._state.write
+        self.hard_state = HardState(self._state.term, self._state.vote)
+        """Term and vote. They may be missing or outdated unless `is_end_known`."""
+        self.last_index = self._state.last_index
         """Highest index that is known to have been stored, also if its entry is damaged."""
-        self._read_tables()
+        has_last_row = self._read_entries()
         self.terms = self._select_entries()
         """Terms of the intact entries, by ascending index."""
-        self.lacks_last_writes = self._writes < decode_count(_read_file(path.with_name(path.name + ".mark")))
-        """Whether acknowledged writes came after the last intact one. They may have had entries after `last_index`."""
+        self.is_end_known = (
+            self._state.write > 0
+            and 0 < self._acknowledged <= self._writes
+            and (has_last_row or self._writes == self._state.write)
+            and not any(self._is_newer(page) for _, page in frames)
+        )
+        """Whether `last_index` and `hard_state` are those of the last acknowledged write."""
 
     @property
     def owner(self) -> ServerId | None:
@@ -84,30 +100,70 @@ class DamagedLog:
 
     # --- Rows ---
 
-    def _read_tables(self) -> None:
-        for number, page in self._find_leaves():
-            for offset in _list_cells(page, 8):
-                with suppress(*_INVALID):
-                    self._add_row(number, page, offset)
+    def _read_meta(self) -> dict[str, bytes]:
+        page, values = self._read_page(_META_ROOT), {}
+        for offset in _list_cells(page, 8):
+            with suppress(*_INVALID):
+                size, start = _parse_varint(page, offset)
+                key, value = _parse_record(page[start : start + size])
+                values[key] = value
+        return values
 
-    def _add_row(self, number: int, page: bytes, offset: int) -> None:
-        if page[0] == _INDEX_LEAF:
-            size, start = _parse_varint(page, offset)
-            key, value = _parse_record(page[start : start + size])
-            self._meta[key] = value
-            return
-        if _parse_varint(page, _parse_varint(page, offset)[1])[0] == self.last_index + 1 and self._positions:
-            self.last_index += 1
-        index, values = self._parse_row(page, offset)
-        if _is_entry(index, values):
-            _, term, kind, write, *_ = values
-            position = _Position(write, term, EntryKind(kind), number, offset)
-            self._positions[index] = max(position, self._positions.get(index, position))
-        elif compute_state_crc(*values[1:6]) == values[6]:
-            _, self.term, _, _, index, write, _ = values
-        else:
-            return
-        self.last_index, self._writes = max(self.last_index, index), max(self._writes, write)
+    def _find_states(self, page: bytes) -> Iterator[_State]:
+        for _, _, values in self._list_rows(page):
+            with suppress(*_INVALID):
+                _, term, vote, base_index, last_index, write, crc = values
+                if compute_state_crc(term, vote, base_index, last_index, write) == crc:
+                    yield _State(write, term, vote, base_index, last_index)
+
+    def _read_entries(self) -> bool:
+        """Find the intact entries. Return whether the last row was readable, so that no entry can be hidden after it."""
+        previous, is_readable = self._state.base_index, False
+        for number, page in self._find_leaves():
+            is_readable = False
+            for offset, index, values in self._list_rows(page):
+                if _is_entry(index, values):
+                    position = _Position(values[3], values[1], EntryKind(values[2]), number, offset)
+                    if not self._is_deleted(index, position.write):
+                        self._positions[index] = max(position, self._positions.get(index, position))
+                        self.last_index, self._writes = max(self.last_index, index), max(self._writes, position.write)
+                    is_readable, previous = index > previous, max(index, previous)
+                elif is_readable := index == previous + 1 and len(values) == 6:
+                    # The damage is in the content of this row.
+                    previous, self.last_index = index, max(self.last_index, index)
+                    if values[3] == self._acknowledged:
+                        self._writes = max(self._writes, self._acknowledged)
+            # The number of cells may be damaged.
+            is_readable &= not any(index > previous and _is_entry(index, row) for _, index, row in self._list_rows(page, extra=1))
+        return is_readable
+
+    def _is_deleted(self, index: int, write: int) -> bool:
+        """Return whether the state row shows that an entry is left from before a deletion."""
+        return index <= self._state.base_index or (index > self._state.last_index and write <= self._state.write)
+
+    def _is_newer(self, page: bytes) -> bool:
+        """Return whether a frame has a newer row than the tables. That happens if the page number of a frame is damaged."""
+        if page[0] != _TABLE_LEAF:
+            return False
+        for _, index, values in self._list_rows(page):
+            if _is_entry(index, values) and not self._is_deleted(index, values[3]):
+                known = self._positions.get(index)
+                if index > self.last_index or (known is not None and known.write < values[3]):
+                    return True
+        return any(state.write > self._state.write for state in self._find_states(page))
+
+    def _list_rows(self, page: bytes, extra: int = 0) -> Iterator[tuple[int, int, list[Any]]]:
+        """Yield offset, key and values of each cell in a leaf, or with `extra` of the unused places after them.
+
+        A cell that cannot be parsed has no values.
+        """
+        offsets = _list_cells(page, 8, extra)
+        for offset in offsets[-extra:]:
+            try:
+                key, values = self._parse_row(page, offset)
+            except _INVALID:
+                key, values = 0, []
+            yield offset, key, values
 
     def _select_entries(self) -> dict[int, int]:
         """Leave out entries that a leader has replaced. A damaged page number can lead to an outdated page that has them."""
@@ -126,17 +182,16 @@ class DamagedLog:
     # --- Pages ---
 
     def _find_leaves(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and the content of each leaf, in the order of the keys."""
-        waiting, seen = [*reversed(_ROOT_PAGES)], set()
+        """Yield the number and the content of each leaf with entries, in their order. An unusable page is an empty leaf."""
+        waiting, seen = [_ENTRIES_ROOT], set()
         while waiting:
-            if (number := waiting.pop()) in seen:
-                continue
+            number = waiting.pop()
+            page = self._read_page(0 if number in seen else number)
             seen.add(number)
-            page = self._read_page(number)
-            if page[0] in (_TABLE_LEAF, _INDEX_LEAF):
-                yield number, page
-            elif page[0] == _TABLE_INTERIOR:
+            if page[0] == _TABLE_INTERIOR:
                 waiting += [int.from_bytes(page[offset : offset + 4]) for offset in reversed([*_list_cells(page, 12), 8])]
+            else:
+                yield number, page if page[0] == _TABLE_LEAF else bytes(_PAGE_SIZE)
 
     def _read_page(self, number: int) -> bytes:
         """Return the newest version of a page. Zeros replace what is missing."""
@@ -165,26 +220,28 @@ class DamagedLog:
 
 
 def _is_entry(index: int, values: list[Any]) -> bool:
-    return len(values) == 6 and compute_entry_crc(index, *values[1:5]) == values[5]
+    with suppress(*_INVALID):
+        return len(values) == 6 and compute_entry_crc(index, *values[1:5]) == values[5]
+    return False
 
 
 def _read_file(path: Path) -> bytes:
     return path.read_bytes() if path.exists() else b""
 
 
-def _read_frames(data: bytes) -> dict[int, bytes]:
-    """Return the pages of a write-ahead log up to its last commit, by number. Frames with another salt are from earlier use."""
+def _read_frames(data: bytes) -> list[tuple[int, bytes]]:
+    """Return number and content of the pages in a write-ahead log, up to the last commit. Other salts are from earlier use."""
     size = FRAME_HEADER_SIZE + _PAGE_SIZE
     frames = [data[start : start + size] for start in range(HEADER_SIZE, len(data) - size + 1, size)]
     salts = (data[16:24], data[HEADER_SIZE + 8 : HEADER_SIZE + 16])
     while frames and not (frames[-1][8:16] in salts and any(frames[-1][4:8])):
         frames.pop()
-    return {int.from_bytes(frame[:4]): frame[FRAME_HEADER_SIZE:] for frame in frames}
+    return [(int.from_bytes(frame[:4]), frame[FRAME_HEADER_SIZE:]) for frame in frames]
 
 
-def _list_cells(page: bytes, header_size: int) -> list[int]:
+def _list_cells(page: bytes, header_size: int, extra: int = 0) -> list[int]:
     """Return the offsets of the cells in a page."""
-    end = min(header_size + 2 * int.from_bytes(page[3:5]), _PAGE_SIZE)
+    end = min(header_size + 2 * (int.from_bytes(page[3:5]) + extra), _PAGE_SIZE)
     return [int.from_bytes(page[start : start + 2]) for start in range(header_size, end, 2)]
 
 

@@ -12,15 +12,11 @@ class StorageError(Exception):
 
 
 class CorruptLog(StorageError):
-    """Log that was damaged after it was written. It is never repaired automatically."""
+    """Log that was damaged after it was written, or that lacks its snapshot. `index` is the first unusable entry, if known."""
 
     def __init__(self, path: Path, index: int | None, reason: str) -> None:
         where = "" if index is None else f" at index {index}"
-        advice = (
-            f"if the other servers have a leader, move {path.parent} away and start this server, which then receives the log "
-            "again. Keep the files until it has caught up"
-        )
-        super().__init__(f"{path} is damaged{where}: {reason}; {advice}")
+        super().__init__(f"{path} is damaged{where}: {reason}")
         self.path = path
         self.index = index
 

@@ -20,6 +20,8 @@ LOG_FILE: Final = "raft.db"
 """Name of the file with the Raft log and vote, in the server's Raft directory."""
 SNAPSHOTS: Final = "snapshots"
 """Name of the snapshot directory, in the same directory."""
+INFO_FILE: Final = "peers.info"
+"""Name of a file that the first start writes to the same directory, after it has created the log."""
 SYNC_BYTES: Final = 4 << 20
 """Bytes of a `LargeFile` that may wait for the disk."""
 RELEASE_BYTES: Final = 32 << 20
@@ -100,6 +102,11 @@ def _release(descriptor: int) -> None:
             os.ftruncate(descriptor, size)
             os.fsync(descriptor)
             time.sleep(_RELEASE_PAUSE)
+
+
+def has_had_log(directory: Path) -> bool:
+    """Return whether a server has run in this Raft directory, even if its log is missing now."""
+    return (directory / INFO_FILE).exists() or any((directory / SNAPSHOTS).glob("*.snapshot"))
 
 
 def fsync_dir(directory: Path) -> None:

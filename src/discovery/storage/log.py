@@ -7,6 +7,7 @@ everything older and reports missing or changed data, so the log never becomes s
 * The state row stores which entries must exist after the last write that did more than append. Writes that only append do not
   update it, and so change one page instead of two.
 * The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`).
+* SQLite checks its pages, and the tables must be exactly those of `SCHEMA`. Other damage would only make a later write fail.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import struct
 import threading
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -47,6 +48,7 @@ COMPACTION_STEP_BYTES = 16 << 20
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
 OWNER = "server-id"
+_FORMAT = "format"
 CHECKSUM_SUFFIX = "-crc"
 """End of the key under which the table `meta` has the checksum of another value. Release 0.2.0 stores none."""
 
@@ -122,12 +124,19 @@ class LogStore:
         return self._last_index
 
     def claim(self, server_id: ServerId) -> None:
-        """Assign the log to `server_id` permanently. Raise `DataDirectoryOwnerMismatch` or `StorageFailed`."""
+        """Assign the log to `server_id` permanently. Raise `DataDirectoryOwnerMismatch`, `CorruptLog` or `StorageFailed`."""
+        owner = self.read_owner()
+        if owner is not None and owner != server_id:
+            raise DataDirectoryOwnerMismatch(self.path.parent, owner, server_id)
+        if owner is None or self.get_meta(OWNER + CHECKSUM_SUFFIX) is None:
+            with self._transaction() as database:
+                _write_meta(database, OWNER, server_id.encode())
+                _write_meta(database, _FORMAT, FORMAT_VERSION)
+
+    def read_owner(self) -> ServerId | None:
+        """Return the ID that `claim` has stored, or None. Raise `CorruptLog` or `StorageFailed`."""
         owner = self.get_meta(OWNER)
-        if owner is None:
-            self.set_meta(OWNER, server_id.encode())
-        elif owner.decode() != server_id:
-            raise DataDirectoryOwnerMismatch(self.path.parent, owner.decode(), server_id)
+        return None if owner is None else ServerId(owner.decode(errors="replace"))
 
     def load(self, recent_bytes: float = math.inf) -> StoredLog:
         """Verify all stored data, and return it with an `outline` of the entries.
@@ -138,16 +147,18 @@ class LogStore:
         last = entries[-1].index if entries else self._base_index
         if last != self._last_index:
             raise CorruptLog(self.path, last + 1, f"expected entries up to {self._last_index}")
+        with self._reading():
+            (result,) = self._database.execute("PRAGMA quick_check(1)").fetchone()
+        if result != "ok":
+            raise CorruptLog(self.path, None, " ".join(result.split()))
         return StoredLog(self._hard_state, self._base_index, entries)
 
     def iterate(self, low: int) -> Iterator[Entry]:
         """Yield the verified entries from `low` on. Raise `CorruptLog` or `StorageFailed`."""
-        try:
-            rows: Iterable[_Row] = self._database.execute("SELECT * FROM entries WHERE idx >= ? ORDER BY idx", (low,))
+        with self._reading(), closing(self._database.cursor()) as cursor:
+            rows: Iterable[_Row] = cursor.execute("SELECT * FROM entries WHERE idx >= ? ORDER BY idx", (low,))
             for expected, row in enumerate(rows, low):
                 yield self._verify(expected, row)
-        except sqlite3.Error as error:
-            raise _to_storage_error(self.path, error) from error
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         """Return the entries from `low` to `high` (inclusive), but end with the one that reaches `max_bytes` in total.
@@ -224,14 +235,20 @@ class LogStore:
             self._base_index = self._last_index = meta.index
 
     def get_meta(self, key: str) -> bytes | None:
-        """Return a value stored with the log, or None."""
-        row = self._database.execute("SELECT value FROM meta WHERE key = ?", (key,)).fetchone()
-        return None if row is None else bytes(row[0])
+        """Return a value stored with the log, or None. Raise `CorruptLog` or `StorageFailed`."""
+        with self._reading():
+            values = dict(self._database.execute("SELECT key, value FROM meta").fetchall())
+        value, crc = values.get(key), values.get(key + CHECKSUM_SUFFIX)
+        if value is None and crc is None:
+            return None
+        if not isinstance(value, bytes) or crc not in (None, compute_meta_crc(value)):
+            raise CorruptLog(self.path, None, f"the value of {key} is invalid")
+        return value
 
     def set_meta(self, key: str, value: bytes) -> None:
         """Store `value` durably with the log. Raise `StorageFailed`."""
         with self._transaction() as database:
-            database.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
+            _write_meta(database, key, value)
 
     def copy_to(self, directory: Path) -> None:
         """Create a durable copy of the database in a new directory. Raise `StorageFailed` or `OSError`."""
@@ -260,29 +277,32 @@ class LogStore:
             self._lock = -1
 
     def _open(self) -> None:
-        check_wal(self.path)
-        try:
-            self._acknowledged_writes = AcknowledgedWrites(self.path)
+        with self._reading(), ExitStack() as cleanup:
+            _check_header(self.path)
+            check_wal(self.path)
+            self._acknowledged_writes = cleanup.enter_context(closing(AcknowledgedWrites(self.path)))
             self._check_acknowledged_writes()
             # SQLite gives the files beside the database the mode of the database.
             create_private_file(self.path)
             self._database = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
-        except OSError as error:
-            raise StorageFailed(f"{self.path}: {error}") from error
-        except sqlite3.Error as error:
-            raise _to_storage_error(self.path, error) from error
-        try:
+            cleanup.callback(self._database.close)
             self._configure()
-            if not self._database.execute("SELECT 1 FROM sqlite_master WHERE name = 'state'").fetchone():
+            if not self._database.execute("SELECT 1 FROM sqlite_master").fetchone():
                 _create(self._database, self.path)
             self._read_state()
             self._checkpointer = Checkpointer(self.path)
-        except sqlite3.Error as error:
-            self._database.close()
+            cleanup.pop_all()
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Convert errors to `CorruptLog` and `StorageFailed`."""
+        try:
+            yield
+        except OSError as error:
+            raise StorageFailed(f"{self.path}: {error}") from error
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            # SQLite's messages quote damaged text.
             raise _to_storage_error(self.path, error) from error
-        except (CorruptLog, UnsupportedFormat):
-            self._database.close()
-            raise
 
     def _configure(self) -> None:
         """Enable one fsync per transaction unless the log is temporary. Replace automatic checkpoints with `checkpoints`.
@@ -307,8 +327,6 @@ class LogStore:
         try:
             state = database.execute("SELECT writes, last_index FROM state").fetchone() or (0, 0)
             newest = database.execute("SELECT write, idx FROM entries ORDER BY idx DESC LIMIT 1").fetchone() or (0, 0)
-        except sqlite3.Error as error:
-            raise _to_storage_error(self.path, error) from error
         finally:
             database.close()
         writes, last = max(row for row in ((0, 0), state, newest) if all(isinstance(value, int) for value in row))
@@ -317,15 +335,16 @@ class LogStore:
             raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was damaged, truncated or removed")
 
     def _read_state(self) -> None:
-        version = self._database.execute("SELECT value FROM meta WHERE key = 'format'").fetchone()
-        found = b"" if version is None else bytes(version[0])
+        found = self.get_meta(_FORMAT) or b""
         if found != FORMAT_VERSION:
             reason = f"unknown format {found!r}, expected {FORMAT_VERSION!r}"
             if found.isdigit():
                 raise UnsupportedFormat(f"{self.path} has the {reason}; {NEWER_FORMAT_ADVICE}")
             raise CorruptLog(self.path, None, reason)
+        if not set(SCHEMA) <= {text for (text,) in self._database.execute("SELECT sql FROM sqlite_master")}:
+            raise CorruptLog(self.path, None, "the definition of a table is invalid")
         row = self._database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
-        if row is None or compute_state_crc(*row[:5]) != row[5]:
+        if row is None or list(map(type, row)) != [int, str, int, int, int, int] or compute_state_crc(*row[:5]) != row[5]:
             raise CorruptLog(self.path, None, "the row with term and vote is missing or invalid")
         self._hard_state = HardState(row[0], row[1])
         self._base_index, self._last_index, self._writes = row[2:5]
@@ -379,6 +398,8 @@ class LogStore:
                 self._database.execute("COMMIT")
             self._acknowledged_writes.write(self._writes)
         except (sqlite3.Error, OSError) as error:
+            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_CORRUPT:
+                raise CorruptLog(self.path, None, str(error)) from error
             if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS and getattr(error, "errno", 0) != errno.ENOSPC:
                 raise StorageFailed(f"{self.path}: {error}") from error
             self._hard_state, self._base_index, self._last_index, self._writes = before
@@ -421,6 +442,23 @@ def lock_log(path: Path) -> int:
     return descriptor
 
 
+def _check_header(path: Path) -> None:
+    """Raise `CorruptLog` for damage after which SQLite would delete the write-ahead log, or only refuse to write."""
+    header, wal = b"", path.with_name(path.name + "-wal")
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        header = file.read(19)
+    if not header and wal.exists() and wal.stat().st_size:
+        raise CorruptLog(path, None, "the file is missing or empty, but its write-ahead log is not")
+    if header.startswith(b"SQLite") and header[18:] not in (b"\1", b"\2"):
+        raise CorruptLog(path, None, "the header is invalid")
+
+
+def _write_meta(database: sqlite3.Connection, key: str, value: bytes) -> None:
+    # Other values get no checksum, because release 0.2.0 would change them without it.
+    rows = [(key, value), (key + CHECKSUM_SUFFIX, compute_meta_crc(value))] if key in (OWNER, _FORMAT) else [(key, value)]
+    database.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", rows)
+
+
 def _create(database: sqlite3.Connection, path: Path) -> None:
     database.execute("BEGIN IMMEDIATE")
     for statement in SCHEMA:
@@ -452,7 +490,7 @@ def compute_state_crc(term: int, vote: str, base_index: int, last_index: int, wr
     return zlib.crc32(vote.encode(), zlib.crc32(struct.pack("<qqqq", term, base_index, last_index, writes)))
 
 
-def _to_storage_error(path: Path, error: sqlite3.Error) -> StorageFailed | CorruptLog:
+def _to_storage_error(path: Path, error: Exception) -> StorageFailed | CorruptLog:
     """Return `StorageFailed` for a full or failing disk, and `CorruptLog` for an invalid file."""
     if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF in _DISK_ERRORS:
         return StorageFailed(f"{path}: {error}")

@@ -10,7 +10,7 @@ from discovery.raft.messages import Entry, HardState, SnapshotMeta
 from discovery.raft.options import RECENT_BYTES
 from discovery.raft.restart import is_contiguous
 
-from .errors import CorruptLog
+from .errors import CorruptLog, UnsupportedFormat
 from .log import LogStore, StoredLog
 from .snapshots import Load, SnapshotStore, read_all
 
@@ -33,6 +33,8 @@ def recover(log: LogStore, snapshots: SnapshotStore, load: Load = read_all, rece
     stored = log.load(recent_bytes)
     snapshot_index = snapshot.index if snapshot else 0
     if stored.base_index > snapshot_index:
+        if (intact := snapshots.newest()) is not None and intact.index >= stored.base_index:
+            raise UnsupportedFormat(f"snapshot {intact.index} in {snapshots.directory} is intact, but cannot be loaded")
         raise CorruptLog(
             log.path,
             snapshot_index + 1,

@@ -21,8 +21,10 @@ from discovery.model.identifiers import ServerId
 from discovery.raft.messages import UNKNOWN_VOTE, HardState
 
 from .damaged_log import DamagedLog
+from .errors import DataDirectoryOwnerMismatch
 from .files import LOG_FILE, SNAPSHOTS, fsync_dir, make_directory
 from .log import LogStore, lock_log
+from .salvage import Remains, salvage_without_loss
 from .snapshots import SnapshotStore
 
 DAMAGED: Final = "damaged"
@@ -44,9 +46,26 @@ def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Pa
             log.claim(server_id)
             log.append([], HardState(1, UNKNOWN_VOTE))
 
+    return _keep_files(directory, reason, create_empty_log)
+
+
+def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
+    """Replace damaged files by their intact parts, if these have all that the server needs, and keep its vote.
+
+    Return the folder with the damaged files, or None if something is missing. Raise `DataDirectoryOwnerMismatch`.
+    """
+    remains = Remains(directory)
+    if (owner := remains.log.owner) not in (None, server_id):
+        raise DataDirectoryOwnerMismatch(directory, str(owner), server_id)
+    if (log := salvage_without_loss(remains)) is None:
+        return None
+    return _keep_files(directory, DAMAGED, lambda new: log.write(new, server_id, remains.log.hard_state))
+
+
+def _keep_files(directory: Path, reason: str, create: Callable[[Path], None]) -> Path:
     finish_replacement(directory)
     number = max(map(_get_number, list_set_aside(directory, reason)), default=0) + 1
-    folder = replace_files(directory, f"{reason}-{number}", create_empty_log)
+    folder = replace_files(directory, f"{reason}-{number}", create)
     _prune(list_set_aside(directory, reason))
     return folder
 

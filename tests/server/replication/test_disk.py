@@ -16,7 +16,7 @@ from discovery.model import requests as r
 from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, Session
 from discovery.server.replication.disk_space import SpaceReserve
-from discovery.storage.errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
+from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
 from discovery.storage.log import LogStore
 from tests.server.rig import FAILED, Cluster, Node, start_cluster, wait_until
 from tests.storage.rig import flip_bit, small_disk
@@ -257,7 +257,7 @@ async def test_data_directory_in_use_is_refused(tmp_path: Path) -> None:
         await only.put("a")
 
 
-async def test_server_with_damaged_log_can_be_rebuilt(tmp_path: Path) -> None:
+async def test_server_with_damaged_log_is_rebuilt(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         victim = (await cluster.followers())[0]
         for number in range(50):
@@ -266,13 +266,11 @@ async def test_server_with_damaged_log_can_be_rebuilt(tmp_path: Path) -> None:
         await victim.stop(FAILED)
         database = victim.directory / "raft.db"
         flip_bit(database, database.read_bytes().rindex(b"x" * 400))
-        with pytest.raises(CorruptLog, match=r"raft\.db is damaged at index \d+: checksum mismatch"):
-            await victim.start()
-        rebuilt = cluster.add_node(victim.name)
-        rebuilt.host = victim.host
-        await rebuilt.start()
+        damaged = database.read_bytes()
+        await victim.start()
         await cluster.wait_for_replication()
-        assert await rebuilt.get("k49", allow_stale=True) == b"x" * 500
+        assert await victim.get("k49", allow_stale=True) == b"x" * 500
+        assert (victim.directory / "damaged-1/raft.db").read_bytes() == damaged
 
 
 async def test_server_starts_after_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ import pytest
 from discovery.cli.commands.operator_recover import run
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Server
-from discovery.server.replication.peers_file import INFO_FILE, PEERS_FILE, InvalidPeersFile, read_peers_file
+from discovery.server.replication.peers_file import PEERS_FILE, InvalidPeersFile, read_peers_file
 from discovery.server.replication.recovery import (
     RecoveryPlan,
     RecoveryRefused,
@@ -23,6 +23,7 @@ from discovery.server.replication.recovery import (
     read_survivor,
 )
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.storage.files import INFO_FILE
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 
 OFTEN = SnapshotPolicy(threshold=20, interval=0.05, trailing=5)

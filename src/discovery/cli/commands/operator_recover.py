@@ -14,6 +14,7 @@ from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.cli.terminal import Progress
 from discovery.model.identifiers import Address, ServerId
 from discovery.server.replication.recovery import (
+    Damage,
     RecoveryPlan,
     RecoveryRefused,
     Survivor,
@@ -84,6 +85,11 @@ def _confirm(args: Arguments, plan: RecoveryPlan) -> None:
 
 def _format_plan(plan: RecoveryPlan) -> str:
     newest = f"The log of {plan.best.id} is the newest and will be used."
+    if plan.damage is not None:
+        damaged = ", ".join(survivor.id for survivor in plan.survivors if survivor.damaged)
+        newest = (
+            f"These servers have damaged files: {damaged}.\nThe intact parts of all logs will become the log of {plan.best.id}."
+        )
     return "\n\n".join(
         (
             format_table(_build_survivor_rows(plan)),
@@ -105,13 +111,29 @@ def _build_survivor_rows(plan: RecoveryPlan) -> list[list[str]]:
 def _format_losses(plan: RecoveryPlan) -> str:
     best = plan.best
     lost = "\n".join(f"  {server.id}  {server.address}" for server in plan.lost)
-    text = (
-        f"These voters are lost and must never be started with their old data:\n{lost}\n"
-        f"What they acknowledged after entry {best.last_index} of term {best.last_term} is lost with them."
-    )
+    text = f"These voters are lost and must never be started with their old data:\n{lost}\n" if plan.lost else ""
+    if plan.damage is None:
+        text += f"What they acknowledged after entry {best.last_index} of term {best.last_term} is lost with them."
+    else:
+        text += _format_damage(plan.damage, best)
     for server_id, count in plan.dropped:
         text += f"\n{count} entries at the end of the log of {server_id} are missing in the newest log and will be deleted."
     return text
+
+
+def _format_damage(damage: Damage, best: Survivor) -> str:
+    last = best.last_index
+    text = f"The data is intact up to entry {last} of term {best.last_term}."
+    if damage.lost_entries:
+        text += f"\nEntries {last + 1} to {last + damage.lost_entries} are LOST, because entry {last + 1} has no intact copy."
+    if not damage.is_end_known:
+        text += "\nLater writes may be LOST: too few servers have a log whose end can be read."
+    elif not damage.lost_entries:
+        return f"{text} That is the last one in these logs: no write is known to be lost."
+    return (
+        f"{text}\nKeys, services, locks and tokens return to their state at entry {last}, also those that were deleted since.\n"
+        "To lose less, also pass copies of the data directories of all other servers, or restore a newer backup afterwards."
+    )
 
 
 def _build_server_rows(plan: RecoveryPlan) -> list[list[str]]:
@@ -132,6 +154,13 @@ def _create_document(plan: RecoveryPlan) -> dict[str, Any]:
         "Kept": plan.best.id,
         "Lost": [{"ID": server.id, "Address": server.address} for server in plan.lost],
         "Dropped": [{"ID": server_id, "Entries": count} for server_id, count in plan.dropped],
+        "Damage": plan.damage
+        and {
+            "Servers": [survivor.id for survivor in plan.survivors if survivor.damaged],
+            "LastIntactIndex": plan.best.last_index,
+            "LostEntries": plan.damage.lost_entries,
+            "MayLoseLaterWrites": not plan.damage.is_end_known,
+        },
         "Servers": [{"ID": each.id, "Address": each.address, "Voter": each.voter} for each in plan.configuration.servers],
     }
 
@@ -166,7 +195,9 @@ RECOVER: Final = Action(
         Flag("address", FlagType.PAIRS, "New address of a surviving server. May be repeated.", metavar="id=host:port"),
     ),
     "DATA_DIR are the data directories of the surviving servers, which must be stopped. The command refuses to run while a "
-    "quorum may still exist. It creates a copy of the log before it changes it.",
+    "quorum may still exist. It creates a copy of the log before it changes it. Acknowledged writes may be lost; the plan "
+    "says which. If logs are damaged, pass the directories of all servers, as copies from other machines if necessary. Their "
+    "intact parts then become the log of the first DATA_DIR.",
 )
 
 # mypy does not accept a named tuple as a callable.

@@ -15,7 +15,7 @@ from discovery.daemon.errors import StartFailed, opening
 from discovery.daemon.features import AgentContext
 from discovery.model.identifiers import expand_wildcard
 from discovery.model.urls import Url, parse_socket_url, parse_url
-from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir
+from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir, has_had_log
 from discovery.storage.log import LogStore
 from discovery.tasks import keep_running
 from discovery.telemetry import fields
@@ -52,7 +52,7 @@ def link_raft_directory(link: Path, wal_dir: Path) -> None:
     """Make `link` point to `wal_dir`, so that tools find the log through the data directory. Raises `StartFailed`."""
     with opening(f"etcd.wal_dir {wal_dir}"):
         if link.resolve() == wal_dir.resolve():
-            if link.is_symlink() and not (wal_dir / LOG_FILE).exists():
+            if link.is_symlink() and not (wal_dir / LOG_FILE).exists() and not has_had_log(wal_dir):
                 raise StartFailed(
                     f"the log is missing in {wal_dir}. Mount its disk, or empty {link.parent} to start without data"
                 )

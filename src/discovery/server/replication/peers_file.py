@@ -17,14 +17,13 @@ from discovery.model.identifiers import Address, ServerId
 from discovery.raft.configuration import check_configuration
 from discovery.raft.errors import ConfigurationRefused
 from discovery.raft.messages import Configuration, Server
-from discovery.storage.files import atomic_write, fsync_dir
+from discovery.storage.files import INFO_FILE, atomic_write, fsync_dir
 from discovery.storage.force_configuration import force_configuration, latest_configuration
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState
 from discovery.telemetry import fields
 
 PEERS_FILE: Final = "peers.json"
-INFO_FILE: Final = "peers.info"
 
 _INFO: Final = """\
 If a majority of the servers is lost for good, the file peers.json in this directory tells the remaining servers to continue as a

@@ -11,6 +11,9 @@ from discovery.transport.rpc.client import NoReply, RpcError
 
 from .replica import Replica
 
+RECOVERY_ADVICE: Final = (
+    'start all servers; if too few have an intact log, stop all and see "discovery operator recover -help", which may lose writes'
+)
 _INTERVAL_SECONDS: Final = 1.0
 
 

@@ -14,20 +14,21 @@ from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
 from discovery.raft.messages import EntryKind
 from discovery.state.store import StateStore
-from discovery.storage.errors import UnsupportedFormat
+from discovery.storage.errors import CorruptLog, UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
-from discovery.storage.replacement import finish_replacement
+from discovery.storage.replacement import finish_replacement, repair_alone, set_aside
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import runtime
-from discovery.telemetry import Metrics
+from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
 from .disk_space import DiskSpace, SpaceReserve
 from .log_writer import LogWriter
 from .peer_access import PeerAccess
 from .peers_file import recover_from_peers_file
+from .quorum_monitor import RECOVERY_ADVICE
 from .raft_transport import RaftTransport
 from .replica import Replica
 from .server_addresses import ServerAddresses
@@ -158,21 +159,43 @@ def open_storage(
     log: logging.Logger,
     *,
     is_temporary: bool = False,
+    can_rebuild: bool = True,
     create_store: Callable[[Schema], StateStore] = StateStore,
 ) -> Storage:
     """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
+
+    Damaged files are set aside. If they had something that the server needs, it starts without a log, and a leader rebuilds it.
+    Without `can_rebuild`, raise `CorruptLog` in that case, and leave the files.
     """
-    store = create_store(schema)
     finish_replacement(directory)
+    try:
+        return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
+    except CorruptLog as error:
+        if folder := repair_alone(directory, server_id):
+            log.warning(
+                "damaged Raft files were replaced by their intact parts, no data is lost; check the disk",
+                extra=fields(error=str(error), folder=folder),
+            )
+        elif can_rebuild:
+            log.error(
+                "damaged Raft files were set aside, this server does not vote until a leader has sent it the data; check the disk",
+                extra=fields(error=str(error), folder=set_aside(directory, server_id), without_leader=RECOVERY_ADVICE),
+            )
+        else:
+            raise
+    return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
+
+
+def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool) -> Storage:
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
-        _refuse_unknown_commands(schema, log_store, recovered)
+        _refuse_unknown_commands(store.schema, log_store, recovered)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
     except BaseException:
@@ -183,7 +206,7 @@ def open_storage(
 
 def _refuse_unknown_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
     """Raise `UnsupportedFormat` if this release could not apply the log. Only the first start after a rollback reads it."""
-    previous, known = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(), schema.encode_capabilities()
+    previous, known = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace"), schema.encode_capabilities()
     if unknown := schema.find_unknown(previous.split()):
         applied = recovered.snapshot.index if recovered.snapshot else 0
         try:

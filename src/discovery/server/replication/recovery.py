@@ -3,9 +3,13 @@
 Only the survivor with the newest log is changed: it gets a new last entry with the configuration of the survivors (see
 `storage.force_configuration`). The other survivors still have the old configuration. They can only elect the changed server,
 because its log is ahead of theirs, and then learn the new configuration from it.
+
+If files are damaged, the log of the cluster is made of the intact parts of all survivors (see `storage.salvage`). It replaces the
+files of the first one, because the other directories may be copies from other machines.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Final
@@ -13,13 +17,16 @@ from typing import Final
 import msgspec
 
 from discovery.model.identifiers import Address, ServerId
-from discovery.raft.messages import Configuration, Server
+from discovery.raft.messages import UNKNOWN_VOTE, Configuration, HardState, Server
 from discovery.raft.restart import find_term
-from discovery.storage.errors import StorageError
+from discovery.storage.damaged_log import DamagedLog
+from discovery.storage.errors import CorruptLog, StorageError
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, fsync_dir
 from discovery.storage.force_configuration import can_vote, force_configuration, last_entry, latest_configuration
-from discovery.storage.log import OWNER, LogStore
-from discovery.storage.recovery import recover
+from discovery.storage.log import LogStore
+from discovery.storage.recovery import RecoveredState, recover
+from discovery.storage.replacement import finish_replacement, list_set_aside, replace_files
+from discovery.storage.salvage import Remains, SalvagedLog, salvage, salvage_without_loss
 from discovery.storage.snapshots import SnapshotStore
 
 COPY_PREFIX: Final = "before-recovery-"
@@ -48,6 +55,8 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration
     can_vote: bool = True
     """False if the server has lost its log, and has received only a part of it since."""
+    damaged: tuple[Remains, ...] = ()
+    """Content of its damaged files, and of those that it has written since. The other fields describe the intact parts."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -59,6 +68,16 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
         if 0 <= position < len(self.terms):
             return self.terms[position]
         return self.snapshot_term if index == self.snapshot_index else None
+
+
+class Damage(msgspec.Struct, frozen=True, kw_only=True):
+    """Result of combining the intact parts of all survivors."""
+
+    log: SalvagedLog
+    lost_entries: int
+    """Number of known entries after the end of `log`."""
+    is_end_known: bool
+    """Whether so many voters are known to have had no further entry that no quorum has stored one."""
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +92,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Lost voters. Entries that only they have stored are lost."""
     dropped: tuple[tuple[str, int], ...]
     """Entries of other survivors that are not in the newest log: (server id, number of entries)."""
+    damage: Damage | None = None
+    """None unless a survivor has damaged files."""
 
 
 # --- Read ---
@@ -80,22 +101,58 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_survivor(data_directory: Path) -> Survivor:
     """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`."""
-    directory = data_directory / RAFT_DIRECTORY if (data_directory / RAFT_DIRECTORY / LOG_FILE).exists() else data_directory
-    if not (directory / LOG_FILE).exists():
-        raise RecoveryRefused(f"{data_directory}: there is no {RAFT_DIRECTORY}/{LOG_FILE}: pass the data directory of a server")
+    directory = data_directory / RAFT_DIRECTORY if (data_directory / RAFT_DIRECTORY).is_dir() else data_directory
+    if (data_directory / LOG_FILE).exists():
+        directory = data_directory
     try:
-        log = LogStore(directory / LOG_FILE)
+        finish_replacement(directory)
+        if not any(directory.glob(f"{LOG_FILE}*")):
+            raise RecoveryRefused(
+                f"{data_directory}: there is no {RAFT_DIRECTORY}/{LOG_FILE}: pass the data directory of a server"
+            )
         try:
-            return _read_log(directory, log)
-        finally:
-            log.close()
+            with closing(LogStore(directory / LOG_FILE)) as log:
+                recovered = recover(log, SnapshotStore(directory / SNAPSHOTS))
+                if can_vote(recovered) or not list_set_aside(directory):
+                    return _describe_intact(directory, log.read_owner(), recovered)
+        except CorruptLog:
+            return _read_damaged(directory, is_set_aside=False)
+        return _read_damaged(directory, is_set_aside=True)
     except (StorageError, OSError) as error:
         raise RecoveryRefused(str(error)) from error
 
 
-def _read_log(directory: Path, log: LogStore) -> Survivor:
-    owner = log.get_meta(OWNER)
-    recovered = recover(log, SnapshotStore(directory / SNAPSHOTS))
+def _read_damaged(directory: Path, *, is_set_aside: bool) -> Survivor:
+    current = Remains(directory)
+    is_repaired_alone = not is_set_aside and salvage_without_loss(current) is not None
+    has_vote = is_repaired_alone and current.log.hard_state.vote != UNKNOWN_VOTE
+    sources = (current, *map(Remains, () if has_vote else list_set_aside(directory)))
+    id_file = directory.parent / "node-id"
+    owner = next(filter(None, (each.log.owner for each in sources)), None) or ServerId(id_file.read_text().strip().lower())
+    return _describe_salvaged(directory, owner, salvage(sources), sources, has_vote=has_vote)
+
+
+def _describe_salvaged(
+    directory: Path, owner: ServerId, log: SalvagedLog, sources: Sequence[Remains], *, has_vote: bool
+) -> Survivor:
+    known = [each for each in sources if each.configuration.servers]
+    return Survivor(
+        directory=directory,
+        id=owner,
+        term=max(max(each.log.hard_state.term, each.order[0]) for each in sources),
+        last_term=log.order[0],
+        last_index=log.order[1],
+        snapshot_term=log.base_term,
+        snapshot_index=log.base_index,
+        first_index=log.base_index + 1,
+        terms=tuple(each.log.terms[index] for index, each in enumerate(log.entries, log.base_index + 1)),
+        configuration=max(known, key=lambda each: each.order).configuration if known else Configuration(),
+        can_vote=has_vote,
+        damaged=tuple(sources),
+    )
+
+
+def _describe_intact(directory: Path, owner: ServerId | None, recovered: RecoveredState) -> Survivor:
     configuration = latest_configuration(recovered)
     if owner is None or not configuration.servers:
         raise RecoveryRefused(f"{directory}: this server was never part of a cluster or has lost its log: it is no survivor")
@@ -104,7 +161,7 @@ def _read_log(directory: Path, log: LogStore) -> Survivor:
     first_index = recovered.entries[0].index if recovered.entries else last_index + 1
     return Survivor(
         directory=directory,
-        id=ServerId(owner.decode()),
+        id=owner,
         term=recovered.hard_state.term,
         last_term=last_term,
         last_index=last_index,
@@ -132,7 +189,14 @@ def plan_recovery(
     `other_survivors` are the ids of survivors on other machines, whose logs must not be newer. `addresses` are new addresses by
     server id. `is_reachable` tests whether a server is alive that counts as lost.
     """
-    best = _find_newest(survivors)
+    if len({survivor.id for survivor in survivors}) != len(survivors):
+        raise RecoveryRefused(
+            f"two of the directories belong to the same server: {', '.join(sorted(each.id for each in survivors))}"
+        )
+    best, damage = max(survivors, key=lambda survivor: survivor.order), None
+    if any(survivor.damaged for survivor in survivors):
+        best, damage = _combine(survivors)
+    _check_snapshots(survivors, best)
     previous = best.configuration
     ids = {survivor.id for survivor in survivors} | set(other_survivors)
     for server_id in ids:
@@ -154,16 +218,51 @@ def plan_recovery(
         survivors=tuple(survivors),
         configuration=Configuration(remaining),
         lost=tuple(server for server in lost if server.voter),
+        damage=damage,
         dropped=tuple((other.id, count) for other in survivors if (count := _count_dropped(other, best))),
     )
 
 
-def _find_newest(survivors: Sequence[Survivor]) -> Survivor:
-    """Return the survivor with the newest log. Refuse snapshots that contradict it."""
-    ids = [survivor.id for survivor in survivors]
-    if len(set(ids)) != len(ids):
-        raise RecoveryRefused(f"two of the directories belong to the same server: {', '.join(sorted(ids))}")
-    best = max(survivors, key=lambda survivor: survivor.order)
+def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
+    """Return the first survivor as it will be with the intact parts of all, and what these lack."""
+    try:
+        remains = {survivor.id: survivor.damaged or (Remains(survivor.directory),) for survivor in survivors}
+    except (StorageError, OSError) as error:
+        raise RecoveryRefused(str(error)) from error
+    sources = [each for group in remains.values() for each in group]
+    clusters = {each.configuration.cluster_id: str(each.directory) for each in sources if each.configuration.cluster_id}
+    if len(clusters) > 1:
+        raise RecoveryRefused(
+            f"{' and '.join(clusters.values())} are from different clusters: leave out or move away the wrong one"
+        )
+    log, first = salvage(sources), survivors[0]
+    best = _describe_salvaged(first.directory, first.id, log, sources, has_vote=True)
+    if not best.last_index or not best.configuration.servers:
+        raise RecoveryRefused(
+            "no snapshot and not even the first entry is intact: also pass copies of the data directories of the other servers. "
+            f"Without those, move the folder {RAFT_DIRECTORY} away on all servers, start them, and restore a backup. "
+            "That loses all writes since the backup"
+        )
+    # Entries of an older term after the end of the new log were never committed.
+    ends = [
+        max(each.log.last_index, each.order[1])
+        for each in sources
+        if each.order > log.order or each.log.last_index > each.order[1]
+    ]
+    voters = best.configuration.voters()
+    complete = [
+        survivor
+        for survivor in survivors
+        if survivor.id in voters
+        and all(each.log.is_end_known for each in remains[survivor.id])
+        and any(each.log.hard_state.vote != UNKNOWN_VOTE for each in remains[survivor.id])
+    ]
+    lost_entries = max(max(ends, default=0) - best.last_index, int(any(each.order > log.order for each in sources)))
+    return best, Damage(log=log, lost_entries=lost_entries, is_end_known=2 * len(complete) >= len(voters))
+
+
+def _check_snapshots(survivors: Sequence[Survivor], best: Survivor) -> None:
+    """Refuse snapshots that contradict the newest log."""
     for survivor in survivors:
         term = best.term_at(survivor.snapshot_index)
         if survivor.snapshot_index > best.last_index or (term is not None and term != survivor.snapshot_term):
@@ -171,7 +270,6 @@ def _find_newest(survivors: Sequence[Survivor]) -> Survivor:
                 f"server {survivor.id} has applied entry {survivor.snapshot_index}, which is not in the newest log ({best.id}): "
                 "one of the two directories is damaged or belongs to a different cluster"
             )
-    return best
 
 
 def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable: Sequence[Server]) -> None:
@@ -182,13 +280,14 @@ def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable:
     if present >= needed:
         raise RecoveryRefused(
             f"{present} of {len(voters)} voters survive, which is a quorum: start them, no data is lost. "
-            "A server that has lost its log does not count: leave it out of -survivor"
+            "A server with a lost or damaged log does not count: leave it out of -survivor"
         )
     if present + len(reachable) >= needed:
         alive = ", ".join(f"{server.id} ({server.address})" for server in reachable)
         raise RecoveryRefused(
             f"{present} of {len(voters)} voters survive here, and these are running: {alive}. Together they are a quorum: "
-            "start the stopped servers, no data is lost. A server that has lost its log does not count: stop it, and repeat this"
+            "start the stopped servers, no data is lost. "
+            "A server with a lost or damaged log does not count: stop it, and repeat this"
         )
 
 
@@ -211,6 +310,8 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     best = plan.best
     copy = best.directory / f"{COPY_PREFIX}{now:%Y%m%dT%H%M%SZ}"
     try:
+        if plan.damage is not None:
+            return _replace_damaged(plan, plan.damage.log, copy.name)
         log = LogStore(best.directory / LOG_FILE)
         try:
             recovered = recover(log, SnapshotStore(best.directory / SNAPSHOTS))
@@ -224,3 +325,18 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
         raise RecoveryRefused(str(error)) from error
     fsync_dir(best.directory)
     return copy
+
+
+def _replace_damaged(plan: RecoveryPlan, salvaged: SalvagedLog, name: str) -> Path:
+    best = plan.best
+
+    def create(new: Path) -> None:
+        read, found = best.damaged[0].log, DamagedLog(best.directory / LOG_FILE)
+        if (read.hard_state, read.terms) != (found.hard_state, found.terms):
+            raise RecoveryRefused(f"{best.directory} has changed since it was read: run the recovery again")
+        # The vote in the last term may be unknown, so `force_configuration` must begin a later one.
+        salvaged.write(new, best.id, HardState(best.term, UNKNOWN_VOTE))
+        with closing(LogStore(new / LOG_FILE)) as log:
+            force_configuration(log, recover(log, SnapshotStore(new / SNAPSHOTS)), plan.configuration)
+
+    return replace_files(best.directory, name, create)

@@ -9,7 +9,7 @@ import hashlib
 from pathlib import Path
 from typing import Final
 
-from discovery.storage.files import LOG_FILE, atomic_write, read_surviving_text
+from discovery.storage.files import LOG_FILE, atomic_write, has_had_log, read_surviving_text
 from discovery.wire.protobuf import InvalidMessage
 
 from .bbolt import BoltFile, DamagedFile
@@ -47,7 +47,7 @@ class EtcdFolder:
     def is_new(self) -> bool:
         """Whether there are files of etcd, and no Raft log of ours."""
         has_files = self.database.parent.exists() or self._wal_dirs[0].exists() or bool(self._list_log_files())
-        return has_files and not any((directory / LOG_FILE).exists() for directory in self._raft_dirs)
+        return has_files and not any((each / LOG_FILE).exists() or has_had_log(each) for each in self._raft_dirs)
 
     def check(self) -> None:
         """Raise `UnusableFolder` if a start would ignore data of etcd, or take over only a part of it."""

@@ -8,13 +8,14 @@ import errno
 import logging
 import re
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
-from discovery.storage.log import OWNER, LogStore
+from discovery.storage.log import LogStore
+from discovery.storage.replacement import DAMAGED, REPLACEMENT, finish_replacement
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -40,17 +41,23 @@ class Directories:
     def scan(self) -> dict[Key, bool]:
         """Return the replicas that have a directory, and for each whether it has a log."""
         matches = (_NAME.fullmatch(path.name) for path in self.root.iterdir()) if self.root.exists() else ()
-        return {(int(match[1]), int(match[2])): (self.root / match[0] / LOG_FILE).exists() for match in matches if match}
+        return {(int(match[1]), int(match[2])): _has_log(self.root / match[0]) for match in matches if match}
 
     def require(self, range_id: int, replica_id: int) -> Path:
         """Return the directory of a started replica if it still has its log. To open it would create an empty one."""
         directory = self.locate(range_id, replica_id)
+        finish_replacement(directory)
         if not (directory / LOG_FILE).exists():
             raise FileNotFoundError(errno.ENOENT, "the Raft log is missing", str(directory))
-        with closing(LogStore(directory / LOG_FILE)) as log_store:
-            # `create` stored the owner before the replica was marked as started. An emptied file opens like a new log.
-            if log_store.get_meta(OWNER) is None:
-                raise CorruptLog(log_store.path, None, "it has lost its content")
+        try:
+            with closing(LogStore(directory / LOG_FILE)) as log_store:
+                is_empty = log_store.read_owner() is None
+        except CorruptLog:
+            # `open_storage` repairs or reports it.
+            return directory
+        # `create` stored the owner before the replica was marked as started. An emptied file opens like a new log.
+        if is_empty:
+            raise CorruptLog(directory / LOG_FILE, None, "it has lost its content")
         return directory
 
     def create(self, range_id: int, replica_id: int) -> None:
@@ -69,5 +76,22 @@ class Directories:
         fsync_dir(directory)
         fsync_dir(self.root)
 
+    def mark_damaged(self, range_id: int, replica_id: int) -> None:
+        """Make `delete` keep the files. Raise nothing: the replica must be replaced also if its disk refuses writes."""
+        with suppress(OSError):
+            (self.locate(range_id, replica_id) / DAMAGED).touch(0o600)
+
     def delete(self, range_id: int, replica_id: int) -> None:
-        shutil.rmtree(self.locate(range_id, replica_id))
+        """Delete the directory of a removed replica. That of a damaged one replaces the previous such directory of its range."""
+        directory, kept = self.locate(range_id, replica_id), self.root / f"{DAMAGED}-range-{range_id}"
+        if (directory / DAMAGED).exists():
+            shutil.rmtree(kept, ignore_errors=True)
+            directory.rename(kept)
+            _log.warning("files of a damaged replica were kept; delete them when the range is healthy", extra=fields(folder=kept))
+        else:
+            shutil.rmtree(directory)
+
+
+def _has_log(directory: Path) -> bool:
+    # The range process may finish a replacement between two of these checks.
+    return any((directory / name).exists() for name in (LOG_FILE, REPLACEMENT, LOG_FILE))

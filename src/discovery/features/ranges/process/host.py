@@ -201,6 +201,7 @@ class ReplicaHost:
                 except (CorruptLog, CorruptSnapshot) as error:
                     log.error("replica is damaged and will be replaced", extra=fields(replica=own.id, error=error))
                     self._damaged.add(own.id)
+                    await asyncio.to_thread(self._directories.mark_damaged, range_id, own.id)
                     await self._wait_until_unassigned(own.id)
                 except (StorageError, OSError) as error:
                     values = fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS)
@@ -222,7 +223,7 @@ class ReplicaHost:
         """
         directory = await asyncio.to_thread(self._directories.require, row.id, own.id)
         storage = await asyncio.to_thread(
-            open_storage, self._schema, directory, raft_id(own.id), log, create_store=create_range_store
+            open_storage, self._schema, directory, raft_id(own.id), log, can_rebuild=False, create_store=create_range_store
         )
 
         def on_failure(error: BaseException) -> None:
