@@ -129,7 +129,7 @@ class DataDirectory:
             if stored is None and node_id != owner:
                 raise IdentityError(
                     f"{file} is missing, and the Raft log belongs to server {owner}; if this is that server, write that ID into "
-                    "the file; if this is a copy of it, start with an empty data_dir"
+                    "the file; if this is a copy of it, start with an empty data_dir, which loses the copied data"
                 )
             node_id = owner
         with _using(file):

@@ -548,7 +548,7 @@ class Serf:
         return (
             f"servers {ours!r} and {theirs!r:.256} belong to different clusters, which must not merge. Correct the addresses to "
             'join. To move an agent to the other cluster, stop it with "leave" and start it again, a server with an empty '
-            "data_dir."
+            "data_dir. It then loses its data."
         )
 
     # --- Delegate of SWIM: user messages ---

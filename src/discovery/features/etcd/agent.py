@@ -39,7 +39,8 @@ def check_directories(options: Options) -> None:
     if os.path.exists(marker := Path(options.data_dir) / INCOMPLETE_MARKER):
         raise StartFailed(
             f'{marker} shows that "migrate etcd" has not finished. If it has on the other servers, delete this file. Otherwise '
-            'delete all in this directory except the folder member, start etcd, and run "etcdctl alarm disarm"'
+            'delete all in this directory except the folder member, start etcd, and run "etcdctl alarm disarm"; '
+            "that loses any writes that the new servers have accepted"
         )
     try:
         with opening(options.data_dir):
@@ -54,7 +55,8 @@ def link_raft_directory(link: Path, wal_dir: Path) -> None:
         if link.resolve() == wal_dir.resolve():
             if link.is_symlink() and not (wal_dir / LOG_FILE).exists() and not has_had_log(wal_dir):
                 raise StartFailed(
-                    f"the log is missing in {wal_dir}. Mount its disk, or empty {link.parent} to start without data"
+                    f"the log is missing in {wal_dir}. Mount its disk, or empty {link.parent} to start without data; "
+                    "that loses all writes that no other member has"
                 )
         elif link.is_symlink() or link.exists():
             raise StartFailed(f"etcd.wal_dir is {wal_dir}, but the log is in {link.resolve()}. Move its files, and remove {link}")
@@ -70,7 +72,7 @@ def prepare(agent: AgentContext) -> None:
     if not options.dev_mode and Path(options.data_dir, _REMOVED_FILE).exists():
         raise StartFailed(
             f"the member has been permanently removed from the cluster. To let it join again, empty {options.data_dir} "
-            'and run "etcdctl member add"'
+            'and run "etcdctl member add"; that loses its own copy of the data'
         )
     agent.metrics.raft_observer = RaftMeasurements(settings.raft_options(options).timings().heartbeat_interval)
     if options.dev_mode:

@@ -96,7 +96,8 @@ class PeerAccess:
             raise PeerRefused(f"server {hello.server_id} does not know the cluster id yet: it learns it from the leader")
         if required and hello.cluster_id != required:
             raise PeerRefused(
-                f"server {hello.server_id} belongs to a different cluster: if it is to join this one, empty its data_dir"
+                f"server {hello.server_id} belongs to a different cluster: if it is to join this one, empty its data_dir, "
+                "which loses its copy of the data of that cluster"
             )
 
     def _check_unknown_host(self, hello: Hello, host: str, hosts: Collection[str]) -> None:

@@ -948,8 +948,9 @@ class Replica:
         """
         self.apply_failure = (
             f"log entry {entry.index} of term {entry.term} cannot be applied, this server returns only stale data. If other "
-            "servers work, stop this one, delete its data_dir and start it again. Otherwise save its data with "
-            '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data'
+            "servers have a leader, stop this one, move its data_dir away and start it again. Otherwise save its data with "
+            '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data; '
+            "that loses all writes from this entry on"
         )
         self._log.critical(
             "failed to apply a log entry",

@@ -112,7 +112,7 @@ def _explain_missing_leader(target: Target) -> Finding:
             Level.ERROR,
             f"{text} This machine reaches {len(peers) - len(missing)} of {len(peers)} servers, but not {format_names(missing)}.",
             "Start these servers or repair their network: an election needs a majority. "
-            'Only if a majority will never return, see "discovery operator recover -help".',
+            'Only if a majority will never return, see "discovery operator recover -help"; that may lose writes.',
         )
     action = "Wait a few seconds for an election. Then run this command on each server to check certificates, disks and ports."
     return Finding(Level.ERROR, f"{text} All servers accept connections.", action)

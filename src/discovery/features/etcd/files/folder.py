@@ -57,7 +57,8 @@ class EtcdFolder:
             raise UnusableFolder(
                 f"{self.database} has appeared or changed since the first start in {self._data_dir}, and would be ignored. "
                 f"To use it, stop ALL members, and on each move away everything else in the data directory, and all files "
-                f"except *.wal in wal-dir. To keep the present data, remove {self._data_dir / 'member'}"
+                f"except *.wal in wal-dir; that loses the present data. To keep the present data, remove "
+                f"{self._data_dir / 'member'}"
             )
 
     def claim(self) -> None:
@@ -87,7 +88,8 @@ class EtcdFolder:
         try:
             reason = self._find_missing_writes()
         except DamagedFile as error:
-            raise UnusableFolder(f"{self.database}: {error.text}. It was left unchanged. Restore it from a backup") from None
+            advice = "Restore it from a backup, which loses the writes since then"
+            raise UnusableFolder(f"{self.database}: {error.text}. It was left unchanged. {advice}") from None
         except InvalidMessage as error:
             reason = f"its write-ahead log is damaged ({error})"
         if reason:

@@ -96,7 +96,7 @@ async def _reconcile(group: RangeGroup, link: LeaderLink) -> None:
     for span in await reconcile(link, group.host.table):
         group.log.error(
             "recovered range lacks keys that moved into it after its replica had failed; restore a backup to get them back",
-            extra=fields(start=span.start, end=span.end),
+            extra=fields(start=span.start, end=span.end, caution="a restore loses the writes since the backup"),
         )
     group.is_reconciled = True
 

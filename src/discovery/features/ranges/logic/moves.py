@@ -34,7 +34,7 @@ async def drive_move(leader: GroupLeader, move: s.Move) -> None:
     elif target.move_id <= move.id:
         raise RequestFailed(
             f"move {move.id} cannot end: its source has released the keys {move.span}, but its target has lost them in a"
-            " recovery; restore a backup"
+            " recovery; restore a backup, which loses the writes since then"
         )
 
 

@@ -70,7 +70,8 @@ class Directories:
         if is_used:
             renamed = directory.rename(directory.with_name(f"{directory.name}.old-{runtime.time_ns()}"))
             _log.warning(
-                "directory has a range of another cluster; delete it unless you need it", extra=fields(directory=renamed)
+                "directory has a range of another cluster; delete it unless you need it, which loses this copy of its keys",
+                extra=fields(directory=renamed),
             )
             self.create(range_id, replica_id)
         fsync_dir(directory)

@@ -57,7 +57,7 @@ function RecoveryAdvice({ voters, quorum }) {
     return html`<${Empty} text=${text} command="discovery doctor" />`;
   }
   const text = `Bring ${needed} of the ${silent.length} back, and the cluster continues by itself.`;
-  return html`<${Empty} text="${text} If their disks are lost for good:" command="discovery operator recover -h" />`;
+  return html`<${Empty} text="${text} If their disks are lost, this may lose writes:" command="discovery operator recover -h" />`;
 }
 
 function Numbers({ servers, members, hasAllMembers }) {
