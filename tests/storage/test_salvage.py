@@ -1,4 +1,4 @@
-"""With damage at any place of the real files, a server keeps its vote only with all its data, and copies fill each other's gaps."""
+"""With damage at any place of its files, a server keeps its vote only with all its data. Copies fill each other's gaps."""
 
 import random
 import shutil

@@ -181,7 +181,7 @@ def open_storage(
             )
         elif can_rebuild:
             log.error(
-                "damaged Raft files were set aside, this server does not vote until a leader has sent it the data; check the disk",
+                "damaged Raft files were set aside, this server does not vote until a leader has rebuilt it; check the disk",
                 extra=fields(error=str(error), folder=set_aside(directory, server_id), without_leader=RECOVERY_ADVICE),
             )
         else:
