@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from discovery.storage import wal
+from tests.storage.rig import damage_file, list_raft_files
 
 from .fleet import Fault, Fleet, Machine, Part
 from .steps import fault, operation
@@ -149,6 +150,28 @@ class Faults(Part):
             part.on_data_lost(machine)
         self._maybe_start(rng, stopped)
         return True
+
+    @fault(1.5)
+    def flip_bit(self, rng: random.Random) -> bool:
+        return self._damage_file(rng, "flip", rng.random())
+
+    @fault(1)
+    def cut_file(self, rng: random.Random) -> bool:
+        """Cut off the end of a file, mostly a short one, although the server has acknowledged what it has."""
+        return self._damage_file(rng, "cut", rng.random() ** 0.1)
+
+    def _damage_file(self, rng: random.Random, kind: str, place: float) -> bool:
+        """Stop or kill a server, and damage a file of its log or a snapshot."""
+        server = self.fleet.pick_victim(rng, only_servers=True)
+        if not self.fleet.try_damage(server):
+            return False
+        stopped = self.fleet.stop(server, rng.choice([signal.SIGKILL, signal.SIGTERM]))
+        if files := list_raft_files(server.data_dir / "raft"):
+            path = rng.choices(files, [each.stat().st_size ** 0.5 for each in files])[0]
+            self.fleet.note(f"{server} has a {kind} in {path.name} at {place:.0%}")
+            damage_file(path, kind, place)
+        self._maybe_start(rng, stopped)
+        return bool(files)
 
     @fault(1)
     def tear_tail(self, rng: random.Random) -> bool:
