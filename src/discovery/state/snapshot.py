@@ -122,7 +122,7 @@ class Snapshot:
         yield _encode_frame(_HEADER, Header(FORMAT, self.index, self.capabilities))
         count = 0
         for number, (name, _) in self._schema.sections.items():
-            for rows in _batches(self.rows(name)):
+            for rows in divide_rows(self.rows(name)):
                 count += len(rows)
                 yield _encode_frame(number, list(map(to_stored_check, rows)) if name == "checks" else rows)
         yield _encode_frame(_FOOTER, Footer(count))
@@ -133,7 +133,7 @@ def _encode_frame(section: int, content: object) -> bytes:
     return _FRAME.pack(len(body), section) + body
 
 
-def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
+def divide_rows(rows: Iterable[Any]) -> Iterator[list[Any]]:
     """Divide rows into batches of limited size, one for each frame. Large values end a batch early."""
     batch: list[Any] = []
     size = 0
