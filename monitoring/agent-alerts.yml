@@ -27,6 +27,13 @@ groups:
     annotations:
       summary: The leader commits no writes although its followers reply
       description: Check the disks and logs of the followers that "discovery doctor" names.
+  - alert: DiscoveryStateDiffers
+    expr: '{__name__=~"consul_(.+_)?state_differing_servers"} > 0'
+    labels:
+      severity: critical
+    annotations:
+      summary: Servers have different data at the same index
+      description: Run "discovery operator state compare", which names the server and the command that repairs it.
   - alert: DiscoveryServerUnhealthy
     expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
       == 1'

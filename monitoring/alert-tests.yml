@@ -102,6 +102,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryCommitsStalled",instance="bad"}'
       value: 1
+- name: DiscoveryStateDiffers
+  interval: 1m
+  input_series:
+  - series: consul_host_1_state_differing_servers{job="discovery",instance="bad"}
+    values: 0+0x17 1+0x12
+  - series: consul_host_1_state_differing_servers{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryStateDiffers",instance="bad"}'
+      value: 1
 - name: DiscoveryServerUnhealthy
   interval: 1m
   input_series:

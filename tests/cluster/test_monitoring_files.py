@@ -23,7 +23,7 @@ pytestmark = pytest.mark.processes("other programs")
 FOLDER = Path(__file__).parents[2] / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
-OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled")
+OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers")
 
 
 @needs("promtool")

@@ -74,6 +74,11 @@ def replace(server: Agent, release: Release, load: Load) -> None:
     until(lambda: server.http("GET", "/v1/operator/autopilot/health")["FailureTolerance"] == 1, "three healthy servers")
 
 
+def compare_states(server: Agent) -> set[str] | None:
+    statuses = {each["Status"] for each in server.http("PUT", "/v1/operator/state/comparison")["Servers"]}
+    return None if "unknown" in statuses else statuses
+
+
 def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release) -> None:
     # With so short a log, a restarted server receives a snapshot from its leader.
     flags = [*sample_data.FLAGS, FREQUENT_SNAPSHOTS, "-hcl=performance { raft_multiplier = 3 }"]
@@ -90,6 +95,7 @@ def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release)
                 replace(server, CURRENT, load)
             sample_data.verify(client, old)
             new = sample_data.write(client, "new")
+            assert until(lambda: compare_states(cluster.servers[0]), "a comparison of all servers") == {"agrees"}
             for server in [cluster.leader(), *cluster.followers()]:
                 replace(server, previous, load)
         for server in cluster.servers:

@@ -36,6 +36,8 @@ from discovery.model.redaction import Redactor
 from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
+from discovery.storage.errors import StorageError
+from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, Sample, fields
 from discovery.telemetry.delays import Delays
@@ -226,6 +228,8 @@ class Agent:
         """Prevents that a reload which read older files is applied after a newer one."""
         self.finished: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """Resolves to the exit status when the agent wants to end."""
+        self.wants_restart = False
+        """Whether the process must go on with `create_successor` after `stop`."""
 
     # --- Start -------------------------------------------------------------------------------------------------------
 
@@ -270,6 +274,9 @@ class Agent:
         self.mode = await self._create_mode(data_dir)
         self.delegate = self.mode.delegate
         self.server = self.mode.server
+        if self.server is not None and data_dir is not None:
+            self.server.restart_without_log = self._restart_without_log
+            self._cleanup.push_async_callback(self._set_log_aside, self.server.options.directory)
         self.local = LocalState(
             settings.local_settings(options, self.certificates.checks(), self.tokens),
             self.delegate,
@@ -541,6 +548,29 @@ class Agent:
         if not self.finished.done():
             self.systemd.report_stopping()
             self.finished.set_result(status)
+
+    def _restart_without_log(self) -> None:
+        # systemd must not learn of this stop: it would kill the process after its time limit.
+        if not self.finished.done() and not self._leaving:
+            _log.warning("restarting to replace the state of this server, as an operator has requested")
+            self.wants_restart = True
+            self.finished.set_result(0)
+
+    async def _set_log_aside(self, directory: Path) -> None:
+        """Move the closed log and the snapshots before a restart, while the data directory is still locked."""
+        if not self.wants_restart:
+            return
+        try:
+            folder = await asyncio.to_thread(set_aside, directory, ServerId(self.node_id), "differing")
+            _log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
+        except (OSError, StorageError) as error:
+            _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
+
+    def create_successor(self) -> "Agent":
+        """Return an agent with the present configuration, to start in this process after this one has stopped."""
+        successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
+        successor.systemd = self.systemd
+        return successor
 
     def _on_server_failure(self, error: BaseException) -> None:
         _log.critical("server failed, stopping the agent", extra=fields(error=error))

@@ -1,6 +1,7 @@
 """Process of an agent: signals, banner, PID file and exit status."""
 
 import asyncio
+import gc
 import logging
 import os
 import signal
@@ -65,17 +66,26 @@ class _Process:
         self._loaded = loaded
         self._logs = logs
         self._shutting_down = False
+        self._is_signalled = False
+        """Whether a signal has requested the end of the process."""
         self._started = asyncio.Event()
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
 
     async def run(self, *, is_standby: bool) -> int:
-        options = self._loaded.options
         open_files.raise_limit()
-        agent = self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby)
+        self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby)
         self._handle_signals()
         # `cli/main.py` has blocked these until their handlers are installed.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGUSR1))
+        status = await self._run_agent()
+        while self._agent.wants_restart and not self._is_signalled:
+            self._agent = self._agent.create_successor()
+            status = await self._run_agent(is_restart=True)
+        return status
+
+    async def _run_agent(self, *, is_restart: bool = False) -> int:
+        agent, options = self._agent, self._agent.options
         try:
             await agent.start()
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
@@ -87,6 +97,9 @@ class _Process:
             print(f"==> Error starting agent: pid_file {options.pid_file} can't be written: {error.strerror}", file=sys.stderr)
             await agent.stop()
             return 1
+        if is_restart:
+            # The previous agent has reference cycles, and its state would remain in memory beside the new one.
+            gc.collect()
         self._print_banner(options)
         for warning in self._loaded.warnings:
             _log.warning(warning)
@@ -94,7 +107,10 @@ class _Process:
         agent.systemd.report_ready()
         try:
             status = await agent.finished
-            _log.info("Exit code", extra=fields(code=status))
+            if agent.wants_restart:
+                self._started.clear()
+            else:
+                _log.info("Exit code", extra=fields(code=status))
             return status
         finally:
             await agent.stop()
@@ -114,6 +130,7 @@ class _Process:
 
     def _shut_down(self, name: str, graceful: bool) -> None:
         _log.info("Caught", extra=fields(signal=name))
+        self._is_signalled = True
         if self._shutting_down or not graceful:
             _log.info("Graceful shutdown disabled. Exiting")
             # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.

@@ -24,6 +24,18 @@ class Capability(NamedTuple):
 
 
 DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True)
+DIGESTS: Final = Capability(
+    "digest",
+    methods=(
+        m.STATUS_CAPTURE,
+        m.STATUS_DIGEST,
+        m.STATUS_REBUILD,
+        m.OPERATOR_STATE_COMPARISON,
+        m.OPERATOR_STATE_COMPARE,
+        m.OPERATOR_STATE_REPAIR,
+    ),
+    disposable=True,
+)
 
 
 _UNAVAILABLE: Final = "is not available until all servers support it"

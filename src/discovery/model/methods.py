@@ -9,6 +9,7 @@ from discovery.model.requests import IndexedUsage
 
 from . import acl as a
 from . import requests as r
+from .comparison import CaptureReply, ComparedServer, DigestReply, DigestRequest, RepairRequest, StateComparison
 from .records import AutopilotConfig
 
 Request = TypeVar("Request", bound=msgspec.Struct)
@@ -65,6 +66,10 @@ STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, w
 """Removal of the calling server from the Raft configuration. Only the leader executes it."""
 STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.ReadIndexRequest, int, servers_only=True)
 """Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
+STATUS_CAPTURE: Final = Method("Status.Capture", DigestRequest, CaptureReply, servers_only=True)
+STATUS_DIGEST: Final = Method("Status.Digest", DigestRequest, DigestReply, servers_only=True)
+STATUS_REBUILD: Final = Method("Status.Rebuild", DigestRequest, r.Empty, write=True, servers_only=True)
+"""Restart of the receiver without its log, after a comparison in which it differed from the majority."""
 CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True, batched=True)
 CATALOG_REGISTER_MANY: Final = Method(
     "Catalog.RegisterMany", r.RegisterManyRequest, r.RegisterManyResponse, write=True, bulk=True
@@ -128,6 +133,9 @@ OPERATOR_AUTOPILOT_SET_CONFIGURATION: Final = Method(
 OPERATOR_AUTOPILOT_STATE: Final = Method("Operator.AutopilotState", r.DCSpecificRequest, r.AutopilotState)
 OPERATOR_TRANSFER_LEADER: Final = Method("Operator.TransferLeader", r.TransferLeaderRequest, r.TransferLeaderResponse, write=True)
 OPERATOR_SERVER_HEALTH: Final = Method("Operator.ServerHealth", r.DCSpecificRequest, r.OperatorHealthReply)
+OPERATOR_STATE_COMPARISON: Final = Method("Operator.StateComparison", r.DCSpecificRequest, StateComparison)
+OPERATOR_STATE_COMPARE: Final = Method("Operator.StateCompare", r.Request, StateComparison)
+OPERATOR_STATE_REPAIR: Final = Method("Operator.StateRepair", RepairRequest, ComparedServer, write=True)
 ACL_TOKEN_READ: Final = Method("ACL.TokenRead", a.TokenReadRequest, a.TokenResponse, crosses_datacenters=True)
 ACL_TOKEN_SET: Final = Method("ACL.TokenSet", a.TokenSetRequest, a.AclToken, write=True)
 ACL_TOKEN_CLONE: Final = Method("ACL.TokenClone", a.TokenSetRequest, a.AclToken, write=True)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.model.comparison import StateComparison
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address, ServerId
@@ -191,6 +192,10 @@ class ServerContext(GroupContext):
     """Functions to call with the agent's new configuration."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
+    get_comparison: Callable[[], StateComparison] = StateComparison
+    """Returns the last comparison of the servers' states. It is empty unless this server leads."""
+    restart_without_log: Callable[[], None] | None = None
+    """Makes the agent stop, set its log and snapshots aside, and start again. None: it has no data directory."""
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
     """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""

@@ -53,6 +53,7 @@ from .endpoints import (
     status,
 )
 from .endpoints.acl_base import AclService
+from .endpoints.comparison import StateComparer
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
 from .features import ServerFeatures
@@ -355,6 +356,7 @@ class Server:
         session.install(context, self.duties.sessions)
         prepared_queries.install(context, self._guard)
         operator.install(context, self._describe_progress)
+        StateComparer(context).install()
         events.install(context, self._gossip)
         access_decisions.install(context)
         acl = AclService(context)

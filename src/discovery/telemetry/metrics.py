@@ -258,6 +258,9 @@ class Metrics:
         self.autopilot_failure_tolerance = self._leader_gauge(
             "autopilot.failure_tolerance", "Number of voters that can fail without an outage"
         )
+        self.state_differing_servers = self._leader_gauge(
+            "state.differing_servers", "Servers whose state differed from that of the others in the last comparison"
+        )
         self.server_is_leader = self._gauge("server.isLeader", "1 on the leader")
 
     def _declare_gossip(self) -> None:

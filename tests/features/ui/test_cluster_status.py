@@ -99,6 +99,28 @@ def test_missing_facts_are_not_shown_as_healthy(tab: Tab, cluster: Cluster) -> N
     expect(tab.page.locator("p.warning")).to_contain_text(["No server that replies makes backups", "report of s1 is missing"])
 
 
+def test_comparison_of_the_states_names_a_server_that_differs(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    client = cluster.clients[0]
+
+    def read_agreeing_reports() -> Any:
+        client.http("PUT", "/v1/operator/state/comparison")
+        reports = client.http("GET", "/v1/internal/ui/servers")["Servers"]
+        statuses = [each["Status"] for report in reports for each in report.get("Comparison", {"Servers": []})["Servers"]]
+        return statuses == ["agrees"] * 3 and reports
+
+    reports = until(read_agreeing_reports, "a comparison of all servers")
+    tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": reports}))
+    tab.open(client, "dc1/overview/server-status")
+    expect(find_section(tab, "State").locator("p")).to_have_text([re.compile(r"s\d, s\d and s\d had the same state at \d")])
+    (servers,) = (report["Comparison"]["Servers"] for report in reports if "Comparison" in report)
+    for server in servers:
+        server["Status"] = "differs" if server["Node"] == "s2" else "agrees"
+    tab.page.reload()
+    expect(find_section(tab, "State").locator("p.critical")).to_have_text(re.compile("s2 differed .* operator state repair s2"))
+    tab.check_accessibility()
+
+
 def test_servers_without_interface_report_samples_and_failed_one_is_named(cluster: Cluster) -> None:
     def read_reports() -> dict[str, Any]:
         return {each["Name"]: each for each in cluster.clients[0].http("GET", "/v1/internal/ui/servers?samples")["Servers"]}

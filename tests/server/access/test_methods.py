@@ -20,6 +20,7 @@ from discovery.features.mesh.schema import (
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.acl import AccessDecisionsRequest, TokenUseRequest
+from discovery.model.comparison import RepairRequest
 from discovery.model.methods import Method
 from discovery.model.records import (
     AutopilotConfig,
@@ -118,6 +119,9 @@ CASES: Final[tuple[Case, ...]] = (
     Case(methods.OPERATOR_AUTOPILOT_STATE, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_SERVER_HEALTH, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, r.AutopilotSetRequest(config=AutopilotConfig()), ("operator:write",)),
+    Case(methods.OPERATOR_STATE_COMPARISON, r.DCSpecificRequest(), ("operator:read",)),
+    Case(methods.OPERATOR_STATE_COMPARE, r.Request(), ("operator:write",)),
+    Case(methods.OPERATOR_STATE_REPAIR, RepairRequest(node="none"), ("operator:write",)),
     Case(methods.OPERATOR_TRANSFER_LEADER, r.TransferLeaderRequest(id="none"), ("operator:write",)),
     Case(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, r.RaftRemovePeerRequest(id="none"), ("operator:write",)),
     Case(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS, r.RaftRemovePeerRequest(address="none"), ("operator:write",)),

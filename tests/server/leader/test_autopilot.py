@@ -26,6 +26,7 @@ SHORT_INTERVALS: dict[str, Any] = {"autopilot_interval": 0.2, "server_health_int
 LEADER_GAUGES = {
     *("autopilot_healthy", "autopilot_failure_tolerance", "raft_leader_dispatchNumLogs", "raft_commit_stalled_seconds"),
     *("session_ttl_active", "ranges_count", "ranges_unhealthy", "ranges_without_leader", "ranges_size_bytes"),
+    "state_differing_servers",
 }
 
 

@@ -251,6 +251,7 @@ OPERATOR: Final = Group(
     {
         "raft": _RAFT,
         "autopilot": _AUTOPILOT,
+        "state": LazyCommand("operator_state:STATE", "Compares the states of the servers, and repairs one that differs"),
         "usage": LazyCommand("operator_usage:USAGE", "Shows how much the catalog contains"),
         "recover": LazyCommand(
             "operator_recover:RECOVER",

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.capabilities import Capability
+from discovery.model.comparison import StateComparison
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import PASSING, Record
@@ -251,6 +252,8 @@ class ServerReport(Record, frozen=True, kw_only=True):
     samples: list[MetricsSample] = always(new_list)
     certificates: list[CertificateState] = always(new_list)
     backup: BackupState | None = None
+    comparison: StateComparison | None = None
+    """Only the leader has one."""
 
 
 class ServerReportsRequest(QueryOptions, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
+from discovery.model.comparison import ComparedServer, RepairRequest, StateComparison
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import AutopilotConfig, Record
@@ -22,6 +23,7 @@ from discovery.model.requests import (
     QueryOptions,
     RaftConfigurationResponse,
     RaftRemovePeerRequest,
+    Request,
     ServiceUsage,
     TransferLeaderRequest,
     TransferLeaderResponse,
@@ -60,6 +62,26 @@ async def remove_raft_peer(context: RequestContext) -> Reply:
 async def transfer_leader(context: RequestContext) -> Reply:
     request = TransferLeaderRequest(id=context.params.get("id"), **context.request_fields())
     return context.json_reply(await context.call(methods.OPERATOR_TRANSFER_LEADER, request))
+
+
+@documented("Reads the leader's last comparison of the states of the servers.", params=COMMON, reply=StateComparison)
+async def read_comparison(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(methods.OPERATOR_STATE_COMPARISON, _build_request(context)))
+
+
+@documented("Compares the states of the servers at the same index.", params=COMMON, reply=StateComparison)
+async def compare_states(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(methods.OPERATOR_STATE_COMPARE, Request(**context.request_fields())))
+
+
+@documented(
+    "Starts the repair of a server whose state differs from the majority.", params=(*COMMON, "node"), reply=ComparedServer
+)
+async def repair_state(context: RequestContext) -> Reply:
+    if not (node := context.params.get("node")):
+        raise InvalidRequest("Missing ?node with the name or the ID of the server")
+    request = RepairRequest(node=node, **context.request_fields())
+    return context.json_reply(await context.call(methods.OPERATOR_STATE_REPAIR, request))
 
 
 @documented("Reads the autopilot settings.", params=(*COMMON, *CONSISTENCY), reply=AutopilotConfig)
@@ -142,6 +164,13 @@ ROUTES: Final = (
     Route("/v1/operator/raft/configuration", {"GET": read_raft_configuration}, server_decides),
     Route("/v1/operator/raft/peer", {"DELETE": remove_raft_peer}, server_decides),
     Route("/v1/operator/raft/transfer-leader", {"POST": transfer_leader}, server_decides, originals=("/v1/operator/raft/peer",)),
+    Route(
+        "/v1/operator/state/comparison",
+        {"GET": read_comparison, "PUT": compare_states},
+        server_decides,
+        originals=("/v1/operator/raft/configuration",),
+    ),
+    Route("/v1/operator/state/repair", {"PUT": repair_state}, server_decides, originals=("/v1/operator/raft/peer",)),
     Route(
         "/v1/operator/autopilot/configuration",
         {"GET": read_autopilot_configuration, "PUT": update_autopilot_configuration},

@@ -209,6 +209,8 @@ class Replica:
         self._received_blocks = ReceivedBlocks(store.schema)
         self.apply_failure = ""
         """Why this server cannot apply the log, and what to do. It then returns only stale data. Empty: it can."""
+        self.pause_index = 0
+        """Entry after which a pass of apply ends, so that `hooks.applied` sees the state at exactly this index."""
         self._change_lock = asyncio.Lock()
         self._pending_change: _PendingChange | None = None
         self._leadership_waiters: list[asyncio.Future[None]] = []
@@ -879,7 +881,7 @@ class Replica:
                 break
             self._to_apply.popleft()
             count, last = count + 1, entry.index
-            if is_continued or last == self._last_recovered_index or runtime.monotonic() >= deadline:
+            if is_continued or last in (self._last_recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)
         return last

@@ -4,10 +4,13 @@ from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
 from discovery.cli.commands.members import get_build
+from discovery.cli.commands.operator_state import advise_repair
 from discovery.cli.output import get_status
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
+from discovery.model.capabilities import is_unavailable
+from discovery.model.errors import RequestFailed
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.server_members import is_read_replica
 
@@ -18,6 +21,7 @@ from .target import Target
 _CHECK_JOIN: Final = (
     "Start the servers. Check that retry_join names them, and that all agents have the same encrypt and datacenter."
 )
+_STATUSES: Final = ("agrees", "differs", "unknown")
 
 
 def check_members(target: Target) -> Findings:
@@ -64,6 +68,7 @@ def check_raft(target: Target) -> Findings:
         yield Finding(Level.OK, f"The leader is {leader}.")
         yield from _check_commits(target)
         yield from _check_health(target.client.get("/v1/operator/autopilot/health", accept=(200, 429)).json())
+        yield from _check_states(target)
         yield from check_ranges(target.client)
     else:
         yield _explain_missing_leader(target)
@@ -99,6 +104,26 @@ def _check_health(health: dict[str, Any]) -> Findings:
     elif servers:
         note = "" if all(server["Voter"] for server in servers) else " Those without a vote do not count."
         yield Finding(Level.WARNING, "The failure of one server stops the cluster.", f"Run three or five healthy servers.{note}")
+
+
+def _check_states(target: Target) -> Findings:
+    """Report the leader's last comparison. A new one would need `operator:write`."""
+    try:
+        comparison = target.client.get("/v1/operator/state/comparison").json()
+    except StatusError as error:
+        # Agents and servers of an earlier release.
+        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
+            return
+        raise
+    names = {status: [each["Node"] for each in comparison["Servers"] if each["Status"] == status] for status in _STATUSES}
+    if differing := names["differs"]:
+        text = f"The state of {format_names(differing)} differed from that of other servers at {comparison['Time']}."
+        yield Finding(Level.ERROR, text, advise_repair(differing, has_majority=comparison["HasMajority"]))
+    elif len(names["agrees"]) > 1:
+        yield Finding(Level.OK, f"{format_names(names['agrees'])} had the same state at {comparison['Time']}.")
+    if unknown := names["unknown"]:
+        action = '"discovery operator state compare" tries again, and gives the reason.'
+        yield Finding(Level.SKIPPED, f"The state of {format_names(unknown)} was not compared.", action)
 
 
 def _explain_missing_leader(target: Target) -> Finding:

@@ -75,12 +75,14 @@ class Reporter:
         return (stored.node.meta or {}).get(tag, "") if stored is not None and stored.node is not None else ""
 
     def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
+        comparison = self._server.get_comparison()
         return ServerReport(
             name=self._server.agent_options.node_name,
             has_replied=True,
             samples=list(self._recorder.samples) if request.with_samples else [],
             certificates=list(_list_certificates(self._server.metrics)),
             backup=_read_backup(self._server.metrics),
+            comparison=comparison if len(comparison.servers) > 1 else None,
         )
 
 

@@ -6,6 +6,7 @@ import { read, useLoad } from "../core/api.js";
 import { listNames } from "../core/format.js";
 import { html, useState } from "../core/html.js";
 import { Certificates } from "./certificates.js";
+import { Comparison } from "./comparison.js";
 import { Fact } from "./fact.js";
 import { Zones } from "./zones.js";
 
@@ -20,6 +21,7 @@ export function Status({ cluster }) {
     const missing = reports.filter((report) => !report.HasReplied).map((report) => report.Name);
     return html`
       <${Fact} title="Zones"><${Zones} cluster=${cluster} reports=${reports} otherGroups=${otherGroups} /><//>
+      <${Comparison} reports=${reports} />
       <${Parts} slot="cluster-groups" cluster=${cluster} onGroups=${setOtherGroups} />
       <${Parts} slot="cluster-fact" cluster=${cluster} reports=${reports} />
       <${Fact} title="Certificates"><${Certificates} reports=${reports} /><//>

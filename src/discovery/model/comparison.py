@@ -1,0 +1,66 @@
+"""Messages with which the servers compare their states, and repair one that differs (`server/endpoints/comparison.py`)."""
+
+from typing import Final
+
+from .naming import always, new_dict, new_list
+from .records import Record
+from .requests import Request
+
+AGREES: Final = "agrees"
+DIFFERS: Final = "differs"
+UNKNOWN: Final = "unknown"
+
+
+class ComparedServer(Record, frozen=True, kw_only=True):
+    """Result for one server.
+
+    `status` is `agrees`, `differs` or `unknown`. If digests differ and none has a majority, all servers with a digest differ.
+    `tables` names those that differ. `reason` says why a server was not compared.
+    """
+
+    id: str = always(str)
+    node: str = always(str)
+    voter: bool = always(bool)
+    status: str = always(str)
+    digest: str = always(str)
+    tables: list[str] = always(new_list)
+    reason: str = always(str)
+
+
+class StateComparison(Record, frozen=True, kw_only=True):
+    """States of the servers after the log entry `raft_index`. It has no servers until the leader has compared them.
+
+    `time` is in RFC 3339. `has_majority`: more than half of the voters have the same state, which a repair needs.
+    """
+
+    raft_index: int = always(int)
+    time: str = always(str)
+    has_majority: bool = always(bool)
+    servers: list[ComparedServer] = always(new_list)
+
+
+class RepairRequest(Request, frozen=True, kw_only=True):
+    """Request to replace the state of the server with the name or ID `node`."""
+
+    node: str = always(str)
+
+
+class DigestRequest(Record, frozen=True, kw_only=True):
+    """Request of the leader about the state after the log entry `raft_index`. `cluster_id` proves that a server sends it."""
+
+    raft_index: int = 0
+    cluster_id: str = ""
+
+
+class CaptureReply(Record, frozen=True, kw_only=True):
+    """Whether a server has captured its state. If not, `applied_index` tells whether it is behind that entry or past it."""
+
+    is_captured: bool = False
+    applied_index: int = 0
+    release: str = ""
+
+
+class DigestReply(Record, frozen=True, kw_only=True):
+    """Digests by the names of their tables. Empty while the server still computes them."""
+
+    digests: dict[str, str] = always(new_dict)

@@ -1,0 +1,254 @@
+"""Comparison of the states of all servers after the same log entry, and the repair of a server that differs.
+
+Raft makes the logs equal only while servers keep what they have stored, and it never looks at the states. The leader compares
+them regularly, and keeps the result in its memory. `state_digests.py` has the part of each server.
+
+A repaired server starts again without its log, so the rule for lost logs applies (`raft/core.py`). It receives the state of the
+leader, which must therefore be one of the majority.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
+from hashlib import sha256
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.model import methods
+from discovery.model.capabilities import DIGESTS, CapabilityUnavailable
+from discovery.model.comparison import (
+    AGREES,
+    DIFFERS,
+    UNKNOWN,
+    CaptureReply,
+    ComparedServer,
+    DigestRequest,
+    RepairRequest,
+    StateComparison,
+)
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed
+from discovery.model.identifiers import ServerId, fold
+from discovery.model.methods import Method, Reply
+from discovery.model.requests import Empty
+from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE, SERVERS_ONLY
+from discovery.server.context import ServerContext, answer
+from discovery.server.timestamps import current_time
+from discovery.tasks import runtime
+from discovery.telemetry import fields
+
+from .state_digests import RELEASE, WAIT_SECONDS, StateDigests
+
+T = TypeVar("T")
+Digests = Mapping[str, str]
+
+FIRST_SECONDS: Final = 60.0
+"""Time from an election to the first comparison."""
+INTERVAL_SECONDS: Final = 300.0
+_PAUSE_FACTOR: Final = 30
+"""Shortest pause after a comparison, as a multiple of its duration."""
+_MAX_PAUSE_SECONDS: Final = 3600.0
+_MAX_ATTEMPTS: Final = 5
+_MAX_DIGEST_CALLS: Final = 120
+"""Limits the wait for a server whose thread never ends."""
+_RESTART_SECONDS: Final = 1.0
+"""Time in which the response to a repair can still pass through the agent that restarts."""
+
+
+class StateComparer:
+    """Endpoints and leader task of one server."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._replica = server.replica
+        self._digests = StateDigests(server)
+        self._lock = asyncio.Lock()
+        self._last = StateComparison()
+
+    def install(self) -> None:
+        server = self._server
+        server.add_endpoint(methods.STATUS_CAPTURE, self._digests.capture, rule=SERVERS_ONLY, any_server=True)
+        server.add_endpoint(methods.STATUS_DIGEST, self._digests.read, rule=SERVERS_ONLY, any_server=True)
+        server.add_endpoint(methods.STATUS_REBUILD, self._rebuild, rule=SERVERS_ONLY, any_server=True)
+        server.add_endpoint(methods.OPERATOR_STATE_COMPARISON, answer(self._get_last), rule=OPERATOR_READ)
+        server.add_endpoint(methods.OPERATOR_STATE_COMPARE, lambda _request: self._compare(), rule=OPERATOR_WRITE)
+        server.add_endpoint(methods.OPERATOR_STATE_REPAIR, self._repair, rule=OPERATOR_WRITE)
+        server.get_comparison = self._get_last
+        server.add_leader_task(self._compare_regularly)
+        server.metrics.state_differing_servers.read = lambda: sum(each.status == DIFFERS for each in self._get_last().servers)
+
+    def _get_last(self) -> StateComparison:
+        """Return the last result, without the servers that were removed since."""
+        if not self._replica.leader_ready:
+            return StateComparison()
+        peers = self._replica.configuration.ids()
+        return replace(self._last, servers=[each for each in self._last.servers if each.id in peers])
+
+    # --- Comparison ---
+
+    async def _compare_regularly(self) -> None:
+        # The result of an earlier term may name a server that another leader has repaired.
+        self._last = StateComparison()
+        await asyncio.sleep(FIRST_SECONDS)
+        while True:
+            started = runtime.monotonic()
+            try:
+                self._replica.hooks.require_capability(DIGESTS)
+                if len(self._replica.configuration.servers) > 1:
+                    await self._compare()
+            except CapabilityUnavailable as error:
+                self._server.log.debug("states not compared, will retry", extra=fields(error=error.text))
+            seconds = runtime.monotonic() - started
+            await asyncio.sleep(min(max(INTERVAL_SECONDS, _PAUSE_FACTOR * seconds), _MAX_PAUSE_SECONDS))
+
+    async def _compare(self) -> StateComparison:
+        """Compare the states as they are after this call. Raises `NoLeader`."""
+        async with self._lock:
+            return await self._compare_locked()
+
+    async def _compare_locked(self) -> StateComparison:
+        request, outcomes = await self._capture_all()
+        captured = [server_id for server_id, reason in outcomes.items() if not reason]
+        results = await _collect(captured, lambda server_id: self._read_digests(server_id, request))
+        await self._replica.read_barrier()
+        self._last = self._evaluate(request.raft_index, {**outcomes, **results})
+        for each in self._last.servers:
+            if each.status == DIFFERS:
+                self._server.log.error(
+                    'state of a server differs at the same index, run "discovery operator state compare"',
+                    extra=fields(server=each.node, index=request.raft_index, tables=",".join(each.tables)),
+                )
+        return self._last
+
+    async def _capture_all(self) -> tuple[DigestRequest, dict[ServerId, str]]:
+        """Make the servers capture their states. Return the request, and for each server why it has not, or an empty text.
+
+        While clients write, a server may be past the leader's last entry when the request arrives. The next attempt then names
+        a later entry. If the log never reaches that one, the writes have paused, and the last entry will do.
+        """
+        replica, lead = self._replica, 0
+        for _ in range(_MAX_ATTEMPTS):
+            if not replica.leader_ready:
+                raise NoLeader
+            last_index = replica.last_index
+            request = DigestRequest(raft_index=last_index + lead, cluster_id=replica.configuration.cluster_id)
+            peers = [peer.id for peer in replica.configuration.servers]
+            replies = await _collect(peers, partial(self._call, methods.STATUS_CAPTURE, request))
+            missed = [each.applied_index for each in replies.values() if not isinstance(each, str) and not each.is_captured]
+            if max(missed, default=0) > request.raft_index:
+                lead = 2 * (max(missed) - last_index)
+            elif replica.last_index < request.raft_index:
+                lead = 0
+            else:
+                break
+        return request, {server_id: _explain_capture(reply, request) for server_id, reply in replies.items()}
+
+    async def _read_digests(self, server_id: ServerId, request: DigestRequest) -> Digests:
+        for _ in range(_MAX_DIGEST_CALLS):
+            if digests := (await self._call(methods.STATUS_DIGEST, request, server_id)).digests:
+                return digests
+        raise RequestFailed("it has not finished its digest in time")
+
+    async def _call(self, method: Method[DigestRequest, Reply], request: DigestRequest, server_id: ServerId) -> Reply:
+        """Execute a request on a server, which may be this one. Raises `DiscoveryError`."""
+        server, election_timeout = self._server, self._replica.timings.election_timeout
+        if server_id == self._replica.server_id:
+            handler = server.dispatcher.endpoints[method].handler
+            assert handler is not None
+            reply: Reply = await handler(request)
+            return reply
+        if self._replica.is_leader and self._replica.seconds_since_contact(server_id) > election_timeout:
+            raise RequestFailed("it does not reply to the leader")
+        try:
+            async with asyncio.timeout(WAIT_SECONDS + election_timeout):
+                return await server.leader_link.call(server.address_of(server_id), method, request)
+        except (NoLeader, TimeoutError):
+            raise RequestFailed("it does not reply to the leader") from None
+
+    def _evaluate(self, raft_index: int, outcomes: Mapping[ServerId, Digests | str]) -> StateComparison:
+        """Return the result from the digests of each server, or the reason why it has none."""
+        peers = self._replica.configuration.servers
+        digests = {peer.id: found for peer in peers if not isinstance(found := outcomes.get(peer.id, ""), str)}
+        majority = _find_majority(digests, self._replica.configuration.voters())
+        servers = []
+        for peer in peers:
+            server = ComparedServer(id=peer.id, node=self._server.name_of(peer.id), voter=peer.voter)
+            if (own := digests.get(peer.id)) is None:
+                servers.append(replace(server, status=UNKNOWN, reason=outcomes.get(peer.id, "it has just been added")))
+                continue
+            others = [majority] if majority else digests.values()
+            tables = sorted({name for other in others for name in {*own, *other} if own.get(name) != other.get(name)})
+            servers.append(replace(server, status=DIFFERS if tables else AGREES, digest=_combine(own), tables=tables))
+        return StateComparison(raft_index=raft_index, time=current_time(), has_majority=bool(majority), servers=servers)
+
+    # --- Repair ---
+
+    async def _repair(self, request: RepairRequest) -> ComparedServer:
+        """Compare the states, and make a server that differs from the majority start again without its log."""
+        replica = self._replica
+        async with self._lock:
+            comparison = await self._compare_locked()
+            target = _select_for_repair(comparison, request.node)
+            order = DigestRequest(raft_index=comparison.raft_index, cluster_id=replica.configuration.cluster_id)
+            agreeing = [ServerId(each.id) for each in comparison.servers if each.status == AGREES and each.voter]
+            if replica.server_id not in agreeing:
+                await replica.transfer_leadership(max(agreeing, key=lambda server_id: replica.follower_state(server_id)[0]))
+            await self._call(methods.STATUS_REBUILD, order, ServerId(target.id))
+        return target
+
+    async def _rebuild(self, request: DigestRequest) -> Empty:
+        """Start again without the log, if the request follows from the last comparison. Raises `DiscoveryError`."""
+        await self._digests.read(request)
+        restart = self._server.restart_without_log
+        if restart is None or not request.cluster_id:
+            raise RequestFailed("the server cannot be repaired, because it has no data directory or no cluster id")
+        asyncio.get_running_loop().call_later(_RESTART_SECONDS, restart)
+        return Empty()
+
+
+def _select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedServer:
+    """Return the result of a server. Raises `InvalidRequest` unless it differs from a majority."""
+    target = next((each for each in comparison.servers if fold(name_or_id) in (fold(each.id), fold(each.node))), None)
+    if target is None:
+        raise InvalidRequest(f'server "{name_or_id}" was not found in the Raft configuration; expected a node name or an ID')
+    if target.status == UNKNOWN:
+        raise InvalidRequest(f"server {target.node} is not repaired, because it was not compared: {target.reason}")
+    if target.status == AGREES:
+        raise InvalidRequest(f"server {target.node} is not repaired, because it does not differ")
+    if not comparison.has_majority:
+        raise InvalidRequest(
+            f"server {target.node} is not repaired, because no majority of the voters has the same state. Start all servers and "
+            "try again, or see docs/troubleshooting.md"
+        )
+    return target
+
+
+def _find_majority(digests: Mapping[ServerId, Digests], voters: Collection[ServerId]) -> Digests | None:
+    """Return the digests that more than half of all voters have, or None."""
+    counts = Counter(_combine(digests[voter]) for voter in voters if voter in digests)
+    return next((each for each in digests.values() if 2 * counts[_combine(each)] > len(voters)), None)
+
+
+def _combine(digests: Digests) -> str:
+    return sha256(repr(sorted(digests.items())).encode()).hexdigest()[:16]
+
+
+def _explain_capture(reply: CaptureReply | str, request: DigestRequest) -> str:
+    if isinstance(reply, str):
+        return reply
+    if reply.release != RELEASE:
+        return f"it runs {reply.release}, and the leader {RELEASE}"
+    return "" if reply.is_captured else f"it was at index {reply.applied_index}, expected {request.raft_index}"
+
+
+async def _collect(server_ids: list[ServerId], call: Callable[[ServerId], Awaitable[T]]) -> dict[ServerId, T | str]:
+    """Call all servers at once. Return the result of each, or the text of its error."""
+
+    async def try_call(server_id: ServerId) -> T | str:
+        try:
+            return await call(server_id)
+        except DiscoveryError as error:
+            return error.text
+
+    return dict(zip(server_ids, await asyncio.gather(*map(try_call, server_ids)), strict=True))

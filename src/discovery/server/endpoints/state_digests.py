@@ -1,0 +1,114 @@
+"""Digests of the state of this replica after one log entry, which the leader compares (`comparison.py`).
+
+The leader names an entry that the replicas have not applied yet, or their last one. So a comparison writes nothing to the log.
+The state is captured as for a snapshot, and a thread computes the digests while later entries are applied.
+"""
+
+import asyncio
+import hmac
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from discovery import __version__
+from discovery.acl.identity import PermissionDenied
+from discovery.model.comparison import CaptureReply, DigestReply, DigestRequest
+from discovery.model.errors import RequestFailed
+from discovery.server.context import GroupContext
+from discovery.state.digest import compute_digests
+from discovery.state.snapshot import Snapshot
+from discovery.tasks import run_in_steps, runtime
+
+RELEASE: Final = f"{__version__} with msgspec {msgspec.__version__}"
+"""What must be equal on two servers, so that equal states certainly have equal digests."""
+WAIT_SECONDS: Final = 5.0
+"""Time for which one call waits for its entry, or for the digests."""
+_PREPARE_SECONDS: Final = 0.02
+_BATCH_PAUSE: Final = 0.002
+"""Seconds, several times what a batch takes. The thread competes with the event loop for the interpreter lock."""
+
+
+class _Computation(msgspec.Struct):
+    request: DigestRequest
+    task: asyncio.Task[dict[str, str]] | None = None
+    """None until the state is captured."""
+
+
+class StateDigests:
+    """Handlers for the calls of the leader. Each capture ends the previous one."""
+
+    def __init__(self, group: GroupContext) -> None:
+        self._replica, self._store, self._tasks = group.replica, group.store, group.tasks
+        self._current: _Computation | None = None
+        group.on_applied.append(self._capture_if_due)
+
+    def check(self, request: DigestRequest) -> None:
+        """Raise `DiscoveryError` unless this replica has its log, and the caller is a server.
+
+        Every process on the machine of a server has its address, but only servers know the cluster id.
+        """
+        replica = self._replica
+        if replica.server_id in replica.find_rebuilding_servers():
+            raise RequestFailed("the leader is still sending it the log")
+        if not hmac.compare_digest(request.cluster_id.encode(errors="replace"), replica.configuration.cluster_id.encode()):
+            raise PermissionDenied("Permission denied: the caller lacks the cluster id that this server has")
+
+    async def capture(self, request: DigestRequest) -> CaptureReply:
+        """Wait until the entry is applied, and begin to compute the digests. Raises `DiscoveryError`."""
+        self.check(request)
+        replica, computation = self._replica, _Computation(request)
+        if replica.apply_failure:
+            raise RequestFailed(replica.apply_failure)
+        self._current, replica.pause_index = None, 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS):
+                await self._prepare()
+                self._current, replica.pause_index = computation, request.raft_index
+                self._capture_if_due()
+                while self._current is computation and not computation.task and replica.applied_index <= request.raft_index:
+                    await asyncio.sleep(_PREPARE_SECONDS)
+                    await self._prepare()
+                    self._capture_if_due()
+        if self._current is computation and not computation.task:
+            self._current = None
+        return CaptureReply(is_captured=bool(computation.task), applied_index=replica.applied_index, release=RELEASE)
+
+    async def read(self, request: DigestRequest) -> DigestReply:
+        """Wait for the digests of the captured state. Raises `DiscoveryError`."""
+        self.check(request)
+        if self._current is None or self._current.request != request or (task := self._current.task) is None:
+            raise RequestFailed(f"it has not captured its state at index {request.raft_index}")
+        await asyncio.wait([task], timeout=WAIT_SECONDS)
+        return DigestReply(digests=task.result() if task.done() and not task.cancelled() else {})
+
+    async def _prepare(self) -> None:
+        """Do the slow part of a capture in steps, for the changes so far."""
+        await self._replica.finish_entry()
+        await run_in_steps(self._store.catalog.node_rows.build_outdated())
+
+    def _capture_if_due(self) -> None:
+        computation, replica = self._current, self._replica
+        if computation is None or computation.task or replica.applied_index != computation.request.raft_index:
+            return
+        if not (replica.is_applying or replica.apply_failure or replica.stopped):
+            work = self._compute(computation, self._store.capture(), self._store.drops)
+            computation.task = self._tasks.spawn(work, expected=(RequestFailed,))
+
+    async def _compute(self, computation: _Computation, view: Snapshot, drops: int) -> dict[str, str]:
+        def compute() -> dict[str, str] | None:
+            steps = compute_digests(self._store.schema, view, computation.request.cluster_id.encode())
+            # The view would keep a dropped state in memory.
+            while self._current is computation and self._store.drops == drops and not self._replica.stopped:
+                try:
+                    next(steps)
+                except StopIteration as end:
+                    return dict(end.value)
+                runtime.sleep(_BATCH_PAUSE)
+            return None
+
+        digests = await asyncio.to_thread(compute)
+        await run_in_steps(view.release())
+        if digests is None:
+            raise RequestFailed("its state was replaced, or another comparison has begun")
+        return digests
