@@ -121,6 +121,18 @@ class Operators(Part):
         return True
 
     @operation(2)
+    def compare_states(self, rng: random.Random) -> None:
+        """Let the servers compare their digests beside the next steps. A fault may prevent that, but never makes them differ."""
+        self.fleet.spawn(self._compare_digests(self.fleet.pick(rng)))
+
+    async def _compare_digests(self, machine: Machine) -> set[str]:
+        """Return the statuses of the servers, or none if the request fails."""
+        response = await machine.send("PUT", "/v1/operator/state/comparison")
+        statuses = {server["Status"] for server in response.json()["Servers"]} if response.status == 200 else set()
+        assert "differs" not in statuses, f"servers at the same index have different states: {response.json()}"
+        return statuses
+
+    @operation(2)
     def settle(self, rng: random.Random | None = None) -> None:
         """End all faults, and run the checks of all parts. It never forces a sync or repairs anything."""
         fleet = self.fleet
@@ -178,6 +190,8 @@ class Operators(Part):
         self._check_metrics()
 
     def _check_equal_states(self) -> None:
+        statuses = self.fleet.run(self._compare_digests(self.fleet.machines[-1]))
+        assert statuses == {"agrees"}, f"not all servers were compared: {statuses}"
         for path in _STATE_PATHS:
             states: dict[Machine, Any] = {}
             for server in self.fleet.servers:
@@ -195,3 +209,6 @@ class Operators(Part):
         for machine in (*self.fleet.machines, *self.fleet.retired):
             before, found, after = machine.log().partition("Traceback")
             assert not found, f"{machine} has logged an internal error: {before[-300:]}{found}{after[:3000]}"
+            # The leader also compares by itself, and a later snapshot or restore can end a difference.
+            _, found, after = machine.log().partition("state of a server differs")
+            assert not found, f"{machine} has logged: {found}{after[:300]}"
