@@ -28,7 +28,6 @@ from discovery.membership.pool import (
     MemberReaped,
     MemberUpdated,
     NameConflict,
-    UnknownMember,
     UserEvent,
     UserEventTooLarge,
 )
@@ -341,13 +340,6 @@ class GossipPools:
     def rejected_peers(self) -> Mapping[str, str]:
         """Return why the LAN pool rejected messages lately, by IP address of the sender."""
         return self.lan.rejected_peers() if self.lan in self._started else {}
-
-    def force_leave(self, name: str) -> None:
-        """Force a failed server that autopilot has removed into the left state, so that its node leaves the catalog too."""
-        try:
-            self.lan.force_leave(name)
-        except UnknownMember:
-            _log.debug("removed server is no longer a member", extra=fields(member=name))
 
     # --- Network coordinates -----------------------------------------------------------------------------------------
 

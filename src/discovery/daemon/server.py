@@ -64,7 +64,6 @@ class ServerMode:
                 rejected_peers=gossip.rejected_peers,
                 wait_for_first_join=gossip.wait_for_first_join,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
-                force_leave=gossip.force_leave,
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),
                 set_cluster_id=gossip.set_cluster_id,
             ),

@@ -3,7 +3,7 @@
 Source: tags that Consul agents send (role, dc, id, port, bootstrap, expect, vsn, raft_vsn, build).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Protocol
 
 import msgspec
@@ -111,6 +111,11 @@ def parse_server(member: Member) -> ServerMember | None:
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
         capabilities=parse_capabilities(member),
     )
+
+
+def is_current(server: ServerMember, peers: Collection[ServerId]) -> bool:
+    """Return whether a server runs, or is among the `peers` of the Raft configuration. Gossip lists removed ones for days."""
+    return server.status == ALIVE or server.id in peers
 
 
 def find_servers(members: Iterable[Member], datacenter: str) -> list[ServerMember]:

@@ -82,8 +82,6 @@ class Gossip(msgspec.Struct, frozen=True):
     keyring: Callable[[KeyringRequest], Awaitable[list[KeyringResponse]]] = _no_keyrings
     """Executes an operation on the pools of this server. With `local_only` or `forwarded`, only on the LAN pool."""
     wan: WanPool = WanPool()
-    force_leave: Callable[[str], object] = lambda name: None
-    """Forces a failed member into the left state, by name."""
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
     wait_for_first_join: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)

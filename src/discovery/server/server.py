@@ -245,7 +245,6 @@ class Server:
             store=self.store,
             datacenter=options.datacenter,
             members=self._gossip.members,
-            force_leave=self._gossip.force_leave,
             options=AutopilotOptions(
                 settings=options.autopilot,
                 health_interval=options.server_health_interval,

@@ -159,13 +159,12 @@ async def test_five_servers_survive_loss_of_a_zone(tmp_path: Path) -> None:
 # --- Removal of dead servers ---
 
 
-async def test_dead_server_is_removed_from_raft_and_gossip(tmp_path: Path) -> None:
+async def test_dead_server_is_removed_from_raft(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3, autopilot=settings(), **SHORT_INTERVALS) as cluster:
         leader = await cluster.leader()
         dead = (await cluster.followers())[0]
         await dead.stop(FAILED)
         await wait_until(lambda: dead.id not in leader.voters(), "the dead server to be removed")
-        await wait_until(lambda: cluster.pool.forced_out == [dead.name], "the member to be forced out")
         assert len(leader.voters()) == 2
 
 

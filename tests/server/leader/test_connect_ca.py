@@ -27,7 +27,7 @@ from discovery.model.requests import DCSpecificRequest
 from tests.archives import MemorySink
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import FAILED, Node, start_cluster, wait_until
 
 OPTIONS = {"LeafCertTTL": "48h"}
 
@@ -124,6 +124,16 @@ async def test_restored_snapshot_brings_back_its_authority(tmp_path: Path) -> No
         after = await read_roots(node)
         assert after.active_root_id == before.active_root_id
         assert int((await sign(node)).serial_number.replace(":", ""), 16) > before.index
+
+
+async def test_authority_does_not_wait_for_a_failed_server_outside_of_raft(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, connect_ca=OPTIONS) as cluster:
+        node = cluster.add_node(expect=1)
+        cluster.pool.put(cluster.add_node("removed", ca="").member())
+        cluster.pool.set_status("removed", FAILED)
+        await node.start()
+        await cluster.leader()
+        assert (await read_roots(node)).roots
 
 
 async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path: Path) -> None:

@@ -335,3 +335,14 @@ async def test_old_spelling_of_member_does_not_affect_its_node(tmp_path: Path, s
         cluster.pool.set_status("NÖDE", status)
         await wait_for_earlier_members(cluster)
         assert cluster.nodes[0].serf_status("nöde") == "passing"
+
+
+async def test_removed_server_is_deregistered_only_when_it_is_reaped(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.wait_for_reconciliation()
+        dead, catalog = (await cluster.followers())[0], leader.server.store.catalog_reads
+        await dead.stop(FAILED)
+        await leader.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, r.RaftRemovePeerRequest(id=dead.id))
+        await wait_until(lambda: (node := catalog.node_services(dead.name).value) and not node.services, "the service to end")
+        cluster.pool.reap(dead.name)
+        await wait_until(lambda: catalog.node_services(dead.name).value is None, "the node to be deregistered")

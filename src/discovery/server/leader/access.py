@@ -14,7 +14,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.errors import RequestFailed
-from discovery.model.server_members import LEFT, Member, find_servers
+from discovery.model.server_members import Member, find_servers, is_current
 from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
@@ -80,8 +80,8 @@ class AccessDuty:
 
     def find_unprepared(self) -> list[str]:
         """Return the names of the other servers without access control lists, which may be unable to read their commands."""
-        servers = find_servers(self._members(), self._datacenter)
-        others = (server for server in servers if server.id != self._replica.server_id and server.status != LEFT)
+        servers, peers = find_servers(self._members(), self._datacenter), self._replica.configuration.ids()
+        others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.access_control)
 
     async def _wait_for_servers(self) -> None:

@@ -105,7 +105,7 @@ def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId
 
 
 class Autopilot:
-    """`members` returns the LAN pool. `force_leave` forces a failed member into the left state, by name."""
+    """`members` returns the LAN pool."""
 
     def __init__(
         self,
@@ -114,7 +114,6 @@ class Autopilot:
         store: StateStore,
         datacenter: str,
         members: Callable[[], Iterable[Member]],
-        force_leave: Callable[[str], object],
         options: AutopilotOptions,
         metrics: Metrics,
         log: logging.Logger,
@@ -123,7 +122,6 @@ class Autopilot:
         self._store = store
         self._datacenter = datacenter
         self._members = members
-        self._force_leave = force_leave
         self._options = options
         self._metrics = metrics
         self._log = log
@@ -199,17 +197,11 @@ class Autopilot:
         for server_id in decision.remove:
             name = observations[server_id].status.name
             self._log.info("attempting removal of failed server node", extra=fields(name=name, id=server_id))
-            await self.remove_failed(observations[server_id].status)
+            await self._replica.remove_server(server_id)
         if decision.successor:
             name = observations[decision.successor].status.name
             self._log.info("transferring leadership, this server is a read replica", extra=fields(target=name))
             await self._replica.transfer_leadership(decision.successor)
-
-    async def remove_failed(self, server: ServerStatus) -> None:
-        """Remove a server from the Raft configuration, and mark it as left in gossip."""
-        await self._replica.remove_server(server.id)
-        if server.name:
-            self._force_leave(server.name)
 
     # --- Health ---
 

@@ -7,6 +7,8 @@
 - Members that left or were reaped are deregistered.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
+- A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
+  client, because programs there may still run, and rely on sessions with a TTL.
 - Nodes without the check `serfHealth` are external nodes, and remain unchanged.
 
 Gossip may be wrong or forged. A server that still replies in Raft is never removed from the Raft configuration, and keeps its
@@ -207,6 +209,11 @@ class Reconciler:
             await self._register_alive(member)
         elif member.status == FAILED:
             await self._mark_failed(member)
+            if server is not None and self._replica.configuration.get(server.id) is not None:
+                # Gossip does not report its removal from the Raft configuration.
+                self.queue.postpone(member)
+            elif server is not None and self._owns_node(member):
+                await self._deregister_consul_service(member.name)
         elif member.status == LEFT:
             await self._remove(member, "left")
 
@@ -251,17 +258,20 @@ class Reconciler:
             if self._has_contact(server.id):
                 self._log_contradiction(server, "it is a client")
                 return False
-        stored = self._store.catalog_reads.node_services(client.name).value
-        service = (stored.services or {}).get(CONSUL_SERVICE) if stored is not None else None
-        # A client may register a service of this name itself.
-        if service is not None and _RAFT_VERSION_KEY in (service.meta or ()):
-            request = r.DeregisterRequest(datacenter=self._datacenter, node=client.name, service_id=CONSUL_SERVICE)
-            await propose(self._replica, c.Deregister(request))
+        await self._deregister_consul_service(client.name)
         for server in former:
             if not self._keeps_server(FAILED) and not self._is_needed(server.id):
                 self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
                 await self._replica.remove_server(server.id)
         return True
+
+    async def _deregister_consul_service(self, node: str) -> None:
+        stored = self._store.catalog_reads.node_services(node).value
+        service = (stored.services or {}).get(CONSUL_SERVICE) if stored is not None else None
+        # A client may register a service of this name itself.
+        if service is not None and _RAFT_VERSION_KEY in (service.meta or ()):
+            request = r.DeregisterRequest(datacenter=self._datacenter, node=node, service_id=CONSUL_SERVICE)
+            await propose(self._replica, c.Deregister(request))
 
     def _find_former_servers(self, client: Member) -> list[Server]:
         """Return the servers of the Raft configuration whose ID or name a client has, unless gossip knows them elsewhere."""

@@ -5,7 +5,7 @@ from typing import Final
 
 from discovery.model.capabilities import Capability, CapabilityUnavailable
 from discovery.model.identifiers import ServerId
-from discovery.model.server_members import ALIVE, ServerMember
+from discovery.model.server_members import ServerMember, is_current
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
@@ -43,7 +43,7 @@ class CapabilityGate:
     def _find_unprepared(self, capability: Capability) -> list[str]:
         """Return the servers that may not know the capability. Failed peers count, because they read the log when they return."""
         peers = set(self._peers())
-        servers = [server for server in self._servers() if server.status == ALIVE or server.id in peers]
+        servers = [server for server in self._servers() if is_current(server, peers)]
         older = [server.name for server in servers if capability.name not in server.capabilities]
         # Gossip never tells a follower about a peer that had failed before. The leader may know that peer, so it decides.
         unseen = peers - {server.id for server in servers} if self._is_leader() and not capability.disposable else set()

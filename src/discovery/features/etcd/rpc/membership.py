@@ -115,8 +115,8 @@ class Membership:
         await self._write(o.RemoveMember(member.id, derive_id(server.id), server.address))
         await self._replica.remove_server(server.id)
         self._log.info("server removed for an etcd client", extra=fields(name=status.name, id=server.id))
-        if not (is_running and await self._dismiss(server.id, server.address)):
-            await self._server.autopilot.remove_failed(status)
+        if is_running:
+            await self._dismiss(server.id, server.address)
 
     def _observe(self, server: Server) -> Observation:
         return next(each for each in self._server.autopilot.observe() if each.server.id == server.id)
@@ -193,8 +193,8 @@ class Membership:
 
     # --- Removed servers ---
 
-    async def _dismiss(self, server_id: ServerId, address: Address) -> bool:
-        """Tell a removed server to exit, and return whether it does."""
+    async def _dismiss(self, server_id: ServerId, address: Address) -> None:
+        """Tell a removed server to exit."""
         request = EtcdMemberRequest(
             datacenter=self._server.options.datacenter,
             token=sign(self._replica.configuration.cluster_id, describe_dismissal(derive_id(server_id))),
@@ -206,8 +206,6 @@ class Membership:
                 raise_refusal(await self._server.leader_link.call(address, ETCD_MEMBER, request))
         except (EtcdError, DiscoveryError, TimeoutError) as error:
             self._limited_log.warning("failed to stop removed server, stop it if it still runs", address=address, error=error)
-            return False
-        return True
 
     def _leave(self, derived_id: int) -> None:
         self._refuse_with_acls()

@@ -44,7 +44,7 @@ from discovery.features.mesh.ca.settings import (
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
-from discovery.model.server_members import LEFT, find_servers
+from discovery.model.server_members import find_servers, is_current
 from discovery.server.context import ServerContext
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
@@ -255,8 +255,8 @@ class CertificateAuthority:
 
     def find_unprepared(self) -> list[str]:
         """Return the names of the other servers whose version has no certificate authority."""
-        servers = find_servers(self._members(), self._datacenter)
-        others = (server for server in servers if server.id != self._replica.server_id and server.status != LEFT)
+        servers, peers = find_servers(self._members(), self._datacenter), self._replica.configuration.ids()
+        others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.connect_ca)
 
     async def _store_initial_settings(self) -> None:
