@@ -50,9 +50,13 @@ class Checkpointer:
             raise error
         checkpoint(writer)
 
-    def close(self) -> None:
+    def wait(self) -> None:
+        """Wait for the thread. No other one starts before `record_write`."""
         if self._thread is not None:
             self._thread.join()
+
+    def close(self) -> None:
+        self.wait()
         self._database.close()
 
     def _run(self) -> None:
@@ -66,3 +70,13 @@ class Checkpointer:
 def checkpoint(database: sqlite3.Connection) -> None:
     """Copy as many pages as possible without waiting for other connections. Raise `sqlite3.Error`."""
     database.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+
+
+def truncate_wal(database: sqlite3.Connection) -> None:
+    """Copy all pages and empty the file of the write-ahead log, unless another connection uses it. Raise `sqlite3.Error`."""
+    (timeout_ms,) = database.execute("PRAGMA busy_timeout").fetchone()
+    database.execute("PRAGMA busy_timeout = 0")
+    try:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+    finally:
+        database.execute(f"PRAGMA busy_timeout = {timeout_ms}")

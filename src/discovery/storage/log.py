@@ -8,6 +8,8 @@ everything older and reports missing or changed data, so the log never becomes s
   update it, and so change one page instead of two.
 * The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`).
 * SQLite checks its pages, and the tables must be exactly those of `SCHEMA`. Other damage would only make a later write fail.
+
+The database reuses the pages of deleted entries. Only `shrink` returns them to the file system.
 """
 
 from __future__ import annotations
@@ -34,10 +36,10 @@ from discovery.raft.messages import Entry, EntryKind, HardState, SnapshotMeta
 from discovery.raft.restart import outline
 
 from .acknowledged_writes import AcknowledgedWrites
-from .checkpoints import Checkpointer, checkpoint
+from .checkpoints import THRESHOLD_BYTES, Checkpointer, checkpoint, truncate_wal
 from .disk import admit_write
 from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed, UnsupportedFormat
-from .files import create_private_file, fsync_dir, make_directory
+from .files import RELEASE_BYTES, create_private_file, fsync_dir, make_directory
 from .wal import check_wal
 
 FORMAT_VERSION = b"2"
@@ -45,6 +47,12 @@ COMPACTION_STEP = 2048
 """Maximum number of entries deleted in one transaction, so that compaction does not delay other writes."""
 COMPACTION_STEP_BYTES = 16 << 20
 """Size of the entries at which such a step ends early. SQLite reads all pages of an entry to delete it."""
+MIN_SHRINK_BYTES = 1 << 20
+"""Space for which it is worth replacing the content of the database."""
+LARGE_WAL_BYTES = 4 * THRESHOLD_BYTES
+"""Size of a write-ahead log that only a burst of writes has needed."""
+LARGE_WRITE_BYTES = 64 << 10
+"""Size of a write beside which a further statement costs nothing."""
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
 OWNER = "server-id"
@@ -102,6 +110,12 @@ class LogStore:
         self._last_index = 0
         self._writes = 0
         self._broken = False
+        self._page_bytes = 0
+        """Size of the database, with the pages in the write-ahead log, after the last large write."""
+        self.unused_bytes = 0
+        """Size of the free pages when the database was opened."""
+        self.is_shrinking = False
+        """Whether `compact_step` has yet to shorten the files after `shrink`."""
         self._reader: sqlite3.Connection | None = None
         self._reader_lock = threading.Lock()
         try:
@@ -206,8 +220,11 @@ class LogStore:
     def compact_step(self, up_to: int) -> None:
         """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`.
 
-        Raises `StorageError`.
+        Also repeat while `is_shrinking`. Raises `StorageError`.
         """
+        if self.is_shrinking:
+            self._shorten_files()
+            return
         end, size = self._base_index, 0
         query = "SELECT length(data) FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?"
         try:
@@ -227,6 +244,82 @@ class LogStore:
         with self._transaction() as database:
             database.execute("DELETE FROM entries WHERE idx <= ?", (up_to,))
             self._base_index = up_to
+
+    def shrink(self, up_to: int, max_bytes: int) -> None:
+        """Begin to return unused space to the file system. `compact_step` continues. Raise `StorageError`, but not `DiskFull`.
+
+        If the entries after `up_to` have at most `max_bytes`, and are the smaller part of the file, they replace the database.
+        That is one write of their size, however large the file is. A durable snapshot must cover the entries up to `up_to`.
+        """
+        up_to = max(up_to, self._base_index)
+        if up_to > self._last_index:
+            raise InvariantViolated(f"compaction to {up_to} of a log that ends at {self._last_index}")
+        try:
+            self.is_shrinking |= self.path.with_name(self.path.name + "-wal").stat().st_size > LARGE_WAL_BYTES
+            if up_to == self._base_index and self._measure_pages("freelist_count") < MIN_SHRINK_BYTES:
+                return
+            sums = "SELECT sum(length(data)) OVER (ORDER BY idx) AS size FROM entries WHERE idx > ?"
+            # This query ends at the limit, however long the log is.
+            if self._database.execute(f"SELECT 1 FROM ({sums}) WHERE size > ? LIMIT 1", (up_to, max_bytes)).fetchall():
+                return
+            (size,) = self._database.execute(f"SELECT coalesce(max(size), 0) FROM ({sums})", (up_to,)).fetchone()
+            if self._measure_pages("page_count") - size >= max(size, MIN_SHRINK_BYTES):
+                self._replace_content(up_to, size)
+        except OSError as error:
+            raise StorageFailed(f"{self.path}: {error}") from error
+        except sqlite3.Error as error:
+            raise _to_storage_error(self.path, error) from error
+
+    def _replace_content(self, up_to: int, size: int) -> None:
+        """Replace the database by a copy without the entries up to `up_to`, in one transaction (sqlite.org/backup.html).
+
+        A deletion and VACUUM would read all deleted entries, and need space for the pages that the deletion changes.
+        """
+        # After a failure, the write-ahead log may hold the last free space of the disk.
+        self.is_shrinking = True
+        with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
+            copy.execute(f"PRAGMA page_size = {self._database.execute('PRAGMA page_size').fetchone()[0]}")
+            for statement in SCHEMA:
+                copy.execute(statement)
+            copy.execute("ATTACH ? AS stored", (str(self.path),))
+            copy.execute("INSERT INTO main.meta SELECT * FROM stored.meta")
+            copy.execute("INSERT INTO main.state SELECT * FROM stored.state")
+            copy.execute("INSERT INTO main.entries SELECT * FROM stored.entries WHERE idx > ?", (up_to,))
+            copy.execute("DETACH stored")
+            with suppress(DiskFull), self._transaction(size, with_state=False, is_one_statement=True) as database:
+                self._base_index = up_to
+                self._write_state(copy)
+                copy.backup(database)
+                self._page_bytes = 0
+
+    def _shorten_files(self) -> None:
+        """Cut a part of the unused end off the database file, or finish with a checkpoint.
+
+        A checkpoint would cut off all at once, which delays each fsync on the file system by about 0.2 s for each gigabyte.
+        Only a checkpoint or a read that began before `shrink` could still use these pages.
+        """
+        self._checkpointer.wait()
+        try:
+            with self._reader_lock:
+                size = self.path.stat().st_size - RELEASE_BYTES
+                if size > self._measure_pages("page_count"):
+                    os.truncate(self.path, size)
+                    return
+                self.is_shrinking = False
+                truncate_wal(self._database)
+        except (sqlite3.Error, OSError) as error:
+            self.is_shrinking = False
+            if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS:
+                self._broken = True
+                raise StorageFailed(f"{self.path}: {error}") from error
+
+    def _measure_pages(self, pragma: str) -> int:
+        """Return the bytes of the pages that a pragma counts."""
+        return int(self._database.execute(f"SELECT {pragma} * page_size FROM pragma_{pragma}, pragma_page_size").fetchone()[0])
+
+    def measure_growth(self) -> int:
+        """Return the bytes that the next checkpoint adds to the file, apart from small writes. May run beside other methods."""
+        return max(0, self._page_bytes - self.path.stat().st_size)
 
     def reset(self, meta: SnapshotMeta) -> None:
         """Delete all entries. The log continues after the durable snapshot `meta`. Raise `StorageFailed`."""
@@ -349,6 +442,7 @@ class LogStore:
         self._hard_state = HardState(row[0], row[1])
         self._base_index, self._last_index, self._writes = row[2:5]
         self._read_appended()
+        self.unused_bytes = self._measure_pages("freelist_count")
 
     def _read_appended(self) -> None:
         """Find the entries appended after the state row was written.
@@ -363,9 +457,9 @@ class LogStore:
                 raise CorruptLog(self.path, index, f"it belongs to write {write}, but the previous entry to write {self._writes}")
             self._last_index, self._writes = index, write
 
-    def _write_state(self) -> None:
+    def _write_state(self, database: sqlite3.Connection) -> None:
         values = (self._hard_state.term, self._hard_state.vote, self._base_index, self._last_index, self._writes)
-        self._database.execute(
+        database.execute(
             "UPDATE state SET term = ?, vote = ?, base_index = ?, last_index = ?, writes = ?, crc = ?",
             (*values, compute_state_crc(*values)),
         )
@@ -393,7 +487,7 @@ class LogStore:
             self._writes += 1
             yield self._database
             if with_state:
-                self._write_state()
+                self._write_state(self._database)
             if not is_one_statement:
                 self._database.execute("COMMIT")
             self._acknowledged_writes.write(self._writes)
@@ -406,7 +500,10 @@ class LogStore:
             self._recover_from_full_disk()
             raise DiskFull(f"{self.path}: {error}") from error
         self._broken = False
-        self._checkpointer.record_write(size + WRITE_OVERHEAD)
+        if size >= LARGE_WRITE_BYTES:
+            self._page_bytes = self._measure_pages("page_count")
+        if not self.is_shrinking:
+            self._checkpointer.record_write(size + WRITE_OVERHEAD)
 
     def _recover_from_full_disk(self) -> None:
         """Undo the failed transaction, and make the space of the write-ahead log available again if possible."""
