@@ -89,8 +89,8 @@ class FeatureState:
         return iter(())
 
     @property
-    def size(self) -> int:
-        """Bytes of large data, by which a server estimates its next snapshot."""
+    def large_bytes(self) -> int:
+        """Bytes of large data outside of the KV store, by which a server estimates its next snapshot."""
         return 0
 
 

@@ -30,6 +30,11 @@ _UNKNOWN_INDEX: Final = 0
 _KEYS_PER_CHUNK: Final = 256
 
 
+def entry_size(entry: DirEntry | None) -> int:
+    """Return the lengths of the key and the value of an entry."""
+    return 0 if entry is None else len(entry.key) + len(entry.value or b"")
+
+
 class KeyOwner(Protocol):
     """Rules of a store that serves only a part of all keys. Such a store has no entries of other keys.
 
@@ -97,6 +102,8 @@ class KVStore:
     def __init__(self, changes: Changes, sessions: Mapping[str, Session]) -> None:
         self.ordered: OrderedMap[DirEntry] = OrderedMap()
         self.rows = self.ordered.rows
+        self.size = 0
+        """Sum of `entry_size`."""
         self.latest_index = MIN_INDEX
         """State index of the last change to any key."""
         self.graveyard = Graveyard(changes)
@@ -198,6 +205,7 @@ class KVStore:
         keys: list[str] = []
         while deleted := self.ordered.remove_some_under(prefix):
             self._prefixes.clear()
+            self.size -= sum(map(entry_size, deleted))
             for old in deleted:
                 self._record_change(old.key, old)
                 if self.owner is not None:
@@ -240,13 +248,15 @@ class KVStore:
         This is not a deletion: it leaves no tombstones, and cannot be undone. Call `record_transfer` afterwards.
         """
         while removed := self.ordered.remove_some_between(first, stop):
+            self.size -= sum(map(entry_size, removed))
             for old in removed:
                 if old.session:
                     self._move_lock(old.key, old.session, "")
             yield removed
 
-    def take_entries(self, entries: OrderedMap[DirEntry], locked_keys: Iterable[str]) -> Steps[None]:
-        """Take over the entries of another store as they are. This is the opposite of `remove_between`."""
+    def take_entries(self, entries: OrderedMap[DirEntry], size: int, locked_keys: Iterable[str]) -> Steps[None]:
+        """Take over the entries of another store, with its `size`, as they are. This is the opposite of `remove_between`."""
+        self.size += size
         yield from self.ordered.take_all(entries)
         for key in locked_keys:
             self._move_lock(key, "", self.rows[key].session)
@@ -296,6 +306,7 @@ class KVStore:
     def _set_row(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
         if self.owner is not None:
             self.owner.on_change(key, old, new)
+        self.size += entry_size(new) - entry_size(old)
         if new is None:
             self.ordered.remove(key)
         else:
@@ -316,6 +327,7 @@ class KVStore:
         """Add entries of a snapshot. Raises `ValueError` if their keys are not in ascending order."""
         loaded = [with_shared_index(entry) for entry in entries]
         self.ordered.load((entry.key, entry) for entry in loaded)
+        self.size += sum(map(entry_size, loaded))
         for entry in loaded:
             if entry.session:
                 self._move_lock(entry.key, "", entry.session)

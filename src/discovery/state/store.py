@@ -121,8 +121,8 @@ class Usage(msgspec.Struct, frozen=True):
     """Number of distinct service names."""
     instances: int
     keys: int
-    feature_bytes: int = 0
-    """Size of the large data of features."""
+    large_bytes: int = 0
+    """Size of the keys and values, and of the large data of features."""
 
 
 class StateStore:
@@ -393,7 +393,10 @@ class StateStore:
         return self.kv.ordered.is_large(prefix, LONG_LIST)
 
     def usage(self) -> Usage:
-        services, sizes = self.catalog.services, (state.size for state in self._database.features.values())
+        services, sizes = (
+            self.catalog.services,
+            [self.kv.size, *(state.large_bytes for state in self._database.features.values())],
+        )
         return Usage(len(self.catalog.nodes.rows), len(services.tag_counts), len(services.rows), len(self.kv.rows), sum(sizes))
 
     def has_tombstones(self, index: int) -> bool:

@@ -5,9 +5,10 @@ before the disk is full. Results of health checks are accepted too, so that clie
 """
 
 import asyncio
+import contextlib
 import errno
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ _CHECK_INTERVAL: Final = 1.0
 _RETRY_PAUSE: Final = 30.0
 _RECOVERY_FACTOR: Final = 1.25
 """Multiple of the reserve at which writes are accepted again."""
+_MIN_UNCHECKED_BYTES: Final = 64 << 10
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes and services that add data, or replace it by other data of any size."""
 
@@ -49,6 +51,15 @@ class DiskSpace:
         self._log = log
         self._tasks = BackgroundTasks()
         self._free_bytes = self._required_bytes = 0
+        self._growth_bytes = 0
+        self._left_bytes = 0
+        """Free space that remains when all accepted commands are stored."""
+        self._unchecked_bytes = 0
+        """Bytes that may still be proposed before the space is checked again."""
+        self.measure_proposals: Callable[[], int] = lambda: 0
+        """Returns the bytes of the accepted commands that may not be on the disk yet."""
+        self.measure_growth: Callable[[], int] = lambda: 0
+        """Returns the bytes by which the files of the log will grow without further writes. May block."""
         self.is_low = False
         self.is_full = False
         """Whether the last write to the log failed for lack of space. It is repeated until it succeeds."""
@@ -74,13 +85,31 @@ class DiskSpace:
         """Whether twice the reserve is free, so that writes would not be refused soon."""
         return self.spare_bytes >= self._required_bytes and not (self.is_low or self.is_full)
 
-    def measure_snapshot_space(self) -> int:
-        """Return the bytes that a new snapshot may have. Raises `OSError`.
+    @property
+    def snapshot_bytes(self) -> int:
+        """Bytes that a new snapshot could have at the last check.
 
         It may use half of the free space in any case, because a snapshot is the only way to shorten the log.
         """
-        self._measure()
         return max(self._free_bytes - int(self._required_bytes * _RECOVERY_FACTOR), self._free_bytes // 2)
+
+    def measure_snapshot_space(self) -> int:
+        """Return the present `snapshot_bytes`. Raises `OSError`."""
+        self._measure()
+        return self.snapshot_bytes
+
+    def record_proposal(self, size: int) -> None:
+        """Check the space now if the accepted commands could use up the reserve before the next periodic check.
+
+        A full disk would accept no deletions either.
+        """
+        self._unchecked_bytes -= size
+        if self._unchecked_bytes < 0:
+            self._unchecked_bytes = _MIN_UNCHECKED_BYTES
+            # The periodic check reports the error.
+            with contextlib.suppress(OSError):
+                self._measure()
+                self._update()
 
     def guard(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the chunks of a snapshot, but raise `OSError` before they take the space that the log needs. Blocks."""
@@ -103,15 +132,19 @@ class DiskSpace:
             await asyncio.sleep(pause)
 
     def _measure(self) -> None:
+        self._growth_bytes = self.measure_growth()
         self._free_bytes, total_bytes = measure_space(self._directory)
         self._required_bytes = self._reserve.compute_bytes(total_bytes)
 
     def _update(self) -> None:
-        values = fields(directory=self._directory, free_bytes=self._free_bytes, required_bytes=self._required_bytes)
-        if not self.is_low and self._free_bytes < self._required_bytes:
+        # A command is written twice: to the write-ahead log, and to the database.
+        free_bytes = self._left_bytes = max(0, self._free_bytes - self._growth_bytes - 2 * self.measure_proposals())
+        self._unchecked_bytes = max(_MIN_UNCHECKED_BYTES, (free_bytes - self._required_bytes) // 4)
+        values = fields(directory=self._directory, free_bytes=free_bytes, required_bytes=self._required_bytes)
+        if not self.is_low and free_bytes < self._required_bytes:
             self.is_low = True
             self._log.error("disk space is low, this server accepts only deletions; free disk space or delete data", extra=values)
-        elif self.is_low and self._free_bytes >= self._required_bytes * _RECOVERY_FACTOR:
+        elif self.is_low and free_bytes >= self._required_bytes * _RECOVERY_FACTOR:
             self.is_low = False
             self._log.info("disk space is sufficient again, all writes are accepted", extra=values)
 
@@ -119,8 +152,9 @@ class DiskSpace:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
         if self.is_low and _needs_space(self._schema, command):
             raise RequestFailed(
-                f"no space for new data: {self._directory} has {self._free_bytes} bytes left, expected at least "
-                f"{self._required_bytes}; only deletions are accepted until there is more space"
+                f"no space for new data: {self._directory} has {self._left_bytes} bytes left, expected at least "
+                f"{int(self._required_bytes * _RECOVERY_FACTOR)}; only deletions are accepted until there is more space. The "
+                f"space of deleted data returns when the remaining data has at most {self.snapshot_bytes} bytes"
             )
 
     # --- No space ---

@@ -20,13 +20,20 @@ MIN_TRAILING_LIMIT: Final = 1 << 30
 _MAX_AGE: Final = 24 * 3600.0
 """Seconds after which the threshold alone causes a snapshot. The estimate of the size does not notice all deletions."""
 _SHORT_SPACE_DIVISOR: Final = 8
+MIN_DELETED: Final = 8 << 20
+"""Bytes of deleted data for which a server with enough space makes its files smaller."""
+MAX_SHRINK_COPY: Final = 8 << 20
+"""Bytes of entries that are copied at most to make the file of the log smaller. Other writes wait for that."""
+_MIN_SAVED: Final = 1 << 20
+_ROW_BYTES: Final = 48
+"""Bytes of a small row in a snapshot, apart from its key and value."""
 
 
 class StateSize(msgspec.Struct, frozen=True):
-    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of features."""
+    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of values."""
 
     rows: int
-    feature_bytes: int
+    large_bytes: int
 
 
 class LastSnapshot(msgspec.Struct, frozen=True):
@@ -38,11 +45,16 @@ class LastSnapshot(msgspec.Struct, frozen=True):
 
     def estimate_remaining_bytes(self, state: StateSize) -> int:
         """Return how much of this snapshot is still in a later `state`."""
-        feature_bytes = min(self.state.feature_bytes, self.bytes)
+        large_bytes = min(self.state.large_bytes, self.bytes)
         return int(
-            feature_bytes * _remaining_share(self.state.feature_bytes, state.feature_bytes)
-            + (self.bytes - feature_bytes) * _remaining_share(self.state.rows, state.rows)
+            large_bytes * _remaining_share(self.state.large_bytes, state.large_bytes)
+            + (self.bytes - large_bytes) * _remaining_share(self.state.rows, state.rows)
         )
+
+    def estimate_next_bytes(self, state: StateSize) -> int:
+        """Return the size of a snapshot of a later `state`."""
+        added = max(0, state.large_bytes - self.state.large_bytes) + max(0, state.rows - self.state.rows) * _ROW_BYTES
+        return self.estimate_remaining_bytes(state) + added
 
     def is_outdated(
         self, state: StateSize, *, commands: int, log_bytes: int, is_threshold_reached: bool, free_bytes: int, now: float
@@ -60,7 +72,17 @@ class LastSnapshot(msgspec.Struct, frozen=True):
             cost //= _SHORT_SPACE_DIVISOR
         if is_threshold_reached:
             return saved >= cost - SMALL_STATE or now - self.time >= _MAX_AGE
-        return saved - commands * COMMAND_COST >= max(cost, min(LARGE_LOG, max(free_bytes, 1 << 20)))
+        return saved - commands * COMMAND_COST >= max(cost, min(LARGE_LOG, max(free_bytes, _MIN_SAVED)))
+
+
+def is_mostly_deleted(peak_bytes: int, state_bytes: int) -> bool:
+    """Return whether a state has lost so much of its largest size that the deletions pay for a snapshot."""
+    return peak_bytes - state_bytes >= max(state_bytes, MIN_DELETED)
+
+
+def can_save_space(stored_bytes: int, state_bytes: int) -> bool:
+    """Return whether a snapshot of `state_bytes` is noticeably smaller than the `stored_bytes` that it would replace."""
+    return stored_bytes - state_bytes >= max(state_bytes // _SHORT_SPACE_DIVISOR, _MIN_SAVED)
 
 
 def _remaining_share(before: int, now: int) -> float:

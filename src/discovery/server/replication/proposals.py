@@ -60,6 +60,8 @@ class Proposals:
     def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
         self._loop = loop
         self._metrics = metrics
+        self.on_added: Callable[[int], None] = lambda size: None
+        """Receives the bytes of each proposal."""
         self._waiting: deque[_Proposal] = deque()
         self._waiting_bytes = 0
         self._blocks: dict[int, _Block] = {}
@@ -90,7 +92,12 @@ class Proposals:
         size = sum(map(len, encoded))
         self._waiting.append(_Proposal(encoded, size, is_group, future))
         self._waiting_bytes += size
+        self.on_added(size)
         return future
+
+    def measure_bytes(self) -> int:
+        """Return the size of all commands that are not applied yet."""
+        return self._waiting_bytes + sum(each.size for block in self._blocks.values() for each in block.proposals)
 
     def propose_to(self, raft: Raft) -> None:
         """Propose the waiting commands in blocks. During a transfer of leadership they continue to wait."""

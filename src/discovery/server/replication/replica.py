@@ -52,7 +52,7 @@ from discovery.telemetry.delays import Delays
 
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
-from .log_retention import AppliedEntries, compute_trailing_limit
+from .log_retention import MAX_SHRINK_COPY, AppliedEntries, compute_trailing_limit
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
@@ -114,6 +114,8 @@ class Hooks(msgspec.Struct):
     leadership_lost: Callable[[], None] = lambda: None
     applied: Callable[[], None] = lambda: None
     """A pass of apply has ended."""
+    log_grown: Callable[[], None] = lambda: None
+    """Entries with about a megabyte have been applied since the last call."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
     require_capability: Callable[[Capability], None] = lambda capability: None
@@ -134,6 +136,7 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
+_GROWTH_STEP_BYTES: Final = 1 << 20
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
@@ -205,6 +208,12 @@ class Replica:
         self._applied = AppliedEntries(raft.applied_index)
         self._compaction_end = 0
         """Index up to which the stored log is being deleted. 0 if it is not."""
+        self._must_shrink = False
+        """Whether the next step of the compaction makes the files of the log smaller."""
+        self._grown_bytes = 0
+        """Bytes of the entries that were applied since the last call of `Hooks.log_grown`."""
+        self._proposals.on_added = space.record_proposal
+        space.measure_proposals, space.measure_growth = self._proposals.measure_bytes, log_store.measure_growth
         self._reads = BackgroundTasks()
         self._received_blocks = ReceivedBlocks(store.schema)
         self.apply_failure = ""
@@ -669,16 +678,35 @@ class Replica:
         """Return the commands and the bytes that were applied after the newest snapshot."""
         return self._applied.measure_after(self._raft.snapshot.index if self._raft.snapshot else 0)
 
-    def compact(self, meta: SnapshotMeta, trailing: int) -> bool:
+    def measure_log_file(self) -> int:
+        """Return the size of the database of the log. Raises `OSError`."""
+        return self._log_store.path.stat().st_size
+
+    @property
+    def unused_log_bytes(self) -> int:
+        """Space of deleted entries that the log had at the start of this server."""
+        return self._log_store.unused_bytes
+
+    def can_shrink_log(self, meta: SnapshotMeta) -> bool:
+        """Return whether the entries after a snapshot are few enough to be copied at once."""
+        return self._applied.measure_after(meta.index)[1] <= self._compute_copy_limit()
+
+    def _compute_copy_limit(self) -> int:
+        # A small copy may fit into the write-ahead log even on a full disk.
+        return min(MAX_SHRINK_COPY, max(self.space.snapshot_bytes, MAX_SHRINK_COPY // 32))
+
+    def compact(self, meta: SnapshotMeta, trailing: int, *, shrinks: bool = False) -> bool:
         """Delete the log entries that a durable snapshot covers, except the last `trailing` commands, within a limit in bytes.
 
         Return False if further entries remain because followers need them. Call again later then.
+        With `shrinks`, also return the space to the file system, as far as `can_shrink_log` allows it.
         """
         limit = compute_trailing_limit(meta.size, self.space.spare_bytes + self._applied.measure_after(0)[1])
         max_count = self._applied.count_by_bytes(meta.index, limit)
         count = min(self._applied.count_by_commands(meta.index, trailing), max_count)
         up_to = self._raft.compact(meta, count, max_count)
         self._applied.discard(up_to)
+        self._must_shrink |= shrinks and up_to > 0
         is_running, self._compaction_end = bool(self._compaction_end), up_to
         if not is_running:
             self._continue_compaction()
@@ -686,7 +714,13 @@ class Replica:
 
     def _continue_compaction(self) -> None:
         end = self._compaction_end
-        if self._log_store.base_index < end:
+        if self._must_shrink:
+            self._must_shrink, limit = False, self._compute_copy_limit()
+            if self._applied.measure_after(end)[1] > limit:
+                # The writer need not count the entries. It can still shorten the write-ahead log.
+                limit = 0
+            self._writer.submit_deferred(lambda: self._log_store.shrink(end, limit), self._guarded(self._continue_compaction))
+        elif self._log_store.base_index < end or self._log_store.is_shrinking:
             self._writer.submit_deferred(lambda: self._log_store.compact_step(end), self._guarded(self._continue_compaction))
         else:
             self._compaction_end = 0
@@ -916,6 +950,10 @@ class Replica:
                 return False
         self._end_application()
         self._applied.add(len(application.results), len(entry.data))
+        self._grown_bytes += len(entry.data)
+        if self._grown_bytes >= _GROWTH_STEP_BYTES:
+            self._grown_bytes = 0
+            self.hooks.log_grown()
         self._proposals.applied(entry, application.results)
         return True
 

@@ -1,6 +1,9 @@
 """Snapshots of the state: takes them to compact the log, and installs those that the leader sends.
 
 Capturing the state is a shallow copy on the event loop. A thread encodes and writes it. `snapshot_sender` sends snapshots.
+
+A server returns disk space to the file system when half of its data has been deleted, and while its disk is almost full. It then
+takes a snapshot if that is smaller than the stored data, and deletes the older snapshots and the log before it.
 """
 
 import asyncio
@@ -20,7 +23,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
-from .log_retention import LastSnapshot, StateSize
+from .log_retention import LastSnapshot, StateSize, can_save_space, is_mostly_deleted
 from .replica import Replica
 
 _CHUNK_PAUSE: Final = 0.001
@@ -29,6 +32,10 @@ _CHECK_INTERVAL: Final = 1.0
 """Maximum seconds between two checks of the size of the log."""
 _RETRY_FACTOR: Final = 10
 """Pause after a failed snapshot, as a multiple of its duration. Each attempt may fill the disk again."""
+_LOW_SPACE_INTERVAL: Final = 60.0
+"""Seconds between snapshots on an almost full disk. The estimate of the size misses deletions of prepared queries and others."""
+_RETRY_SHARE: Final = 0.8
+"""The pause ends early if the state fits now, and its share of the free space has fallen by this factor."""
 
 
 class SnapshotPolicy(msgspec.Struct, frozen=True):
@@ -66,6 +73,14 @@ class Snapshots:
         self._is_compacted = True
         """False while the log has entries that only lagging followers need."""
         self._retry_at = 0.0
+        self._refresh_at = runtime.monotonic() + _LOW_SPACE_INTERVAL
+        """Time of the next snapshot on an almost full disk, if the estimates give no reason for one."""
+        self._failed_share = 0.0
+        """Result of `_estimate_share` at the start of the last failed snapshot."""
+        self._peak_bytes = max(self._last.bytes, replica.unused_log_bytes)
+        """Largest size of the state since space was last returned. Unused space of the log counts as deleted data."""
+        self._must_shrink = False
+        """Whether the files still have the space of deleted data that the newest snapshot lacks."""
         self._lock = asyncio.Lock()
         self._installation: asyncio.Task[None] | None = None
         """Task that verifies and installs the last received snapshot."""
@@ -74,6 +89,7 @@ class Snapshots:
         """Partial snapshot of a transfer whose connection was lost."""
         self._tasks = BackgroundTasks()
         replica.hooks.install_snapshot = self._start_install
+        replica.hooks.log_grown = self._record_peak
 
     def start(self) -> None:
         self._tasks.spawn(keep_running(self._take_when_due))
@@ -96,15 +112,62 @@ class Snapshots:
                 self._discard_interrupted()
             if self._is_outdated():
                 continue
-            if now >= self._retry_at and self._is_due(now, checks_threshold=checks_threshold):
+            is_due = self._is_due_for_space() or self._is_due(now, checks_threshold=checks_threshold)
+            is_due = is_due or (self._replica.space.is_low and now >= self._refresh_at and self._replica.measure_log()[0] > 0)
+            if is_due and (now >= self._retry_at or self._estimate_share() < min(1.0, _RETRY_SHARE * self._failed_share)):
                 await self.take()
-            elif not self._is_compacted and snapshot is not None and snapshot.index <= self._replica.applied_index:
-                self._compact(snapshot)
+            elif snapshot is not None and snapshot.index <= self._replica.applied_index:
+                if self._needs_space():
+                    await self._remove_older(snapshot)
+                if self._needs_space() or not self._is_compacted:
+                    self._compact(snapshot)
 
     def _compact(self, snapshot: SnapshotMeta) -> None:
-        self._is_compacted = self._replica.compact(snapshot, self.policy.trailing)
-        if self._is_compacted:
+        was_compacted, needs_space = self._is_compacted, self._needs_space()
+        can_shrink = needs_space and self._replica.can_shrink_log(snapshot)
+        self._is_compacted = self._replica.compact(snapshot, 0 if can_shrink else self.policy.trailing, shrinks=needs_space)
+        if self._is_compacted and can_shrink:
+            self._must_shrink = False
+        if self._is_compacted and not was_compacted:
             self._log.info("log compacted behind the snapshot", extra=fields(index=snapshot.index))
+
+    async def _remove_older(self, snapshot: SnapshotMeta) -> None:
+        try:
+            await asyncio.to_thread(self._files.remove_older, snapshot)
+        except OSError as error:
+            self._progress_log.warning("failed to delete an old snapshot, check the disk", error=error)
+
+    def _needs_space(self) -> bool:
+        return self._must_shrink or self._replica.space.is_low
+
+    def _is_due_for_space(self) -> bool:
+        """Notice deletions, and return whether only a new snapshot can return their space, or space that the disk lacks."""
+        replica = self._replica
+        if replica.is_unreplayed or replica.is_applying:
+            return False
+        self._record_peak()
+        size = self._estimate_bytes()
+        is_deleted = is_mostly_deleted(self._peak_bytes, size)
+        if not (is_deleted or replica.space.is_low):
+            return False
+        self._must_shrink |= is_deleted
+        commands, log_bytes = replica.measure_log()
+        if replica.snapshot is None or not replica.can_shrink_log(replica.snapshot):
+            log_bytes = max(log_bytes, replica.measure_log_file())
+        if commands and can_save_space(self._last.bytes + log_bytes, size):
+            return self._estimate_share() < 1
+        self._peak_bytes = size
+        return False
+
+    def _record_peak(self) -> None:
+        self._peak_bytes = max(self._peak_bytes, self._estimate_bytes())
+
+    def _estimate_bytes(self) -> int:
+        return self._last.estimate_next_bytes(self._measure_state())
+
+    def _estimate_share(self) -> float:
+        """Return the size of a new snapshot as a multiple of the space that it may use."""
+        return self._estimate_bytes() / max(1, self._replica.space.snapshot_bytes)
 
     def _is_due(self, now: float, *, checks_threshold: bool) -> bool:
         commands, log_bytes = self._replica.measure_log()
@@ -122,7 +185,7 @@ class Snapshots:
 
     def _measure_state(self) -> StateSize:
         usage = self._store.usage()
-        return StateSize(usage.keys + usage.nodes + usage.instances, usage.feature_bytes)
+        return StateSize(usage.keys + usage.nodes + usage.instances, usage.large_bytes)
 
     async def take(self) -> None:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
@@ -130,18 +193,20 @@ class Snapshots:
             await self._prepare_capture()
             if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
                 return
-            started = runtime.monotonic()
+            started, share = runtime.monotonic(), self._estimate_share()
             try:
                 await self._take()
             except _StateReplaced:
                 self._log.info("snapshot cancelled, the state is being replaced")
             except OSError as error:
                 pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (runtime.monotonic() - started))
-                self._retry_at = runtime.monotonic() + pause
+                self._retry_at, self._failed_share = runtime.monotonic() + pause, share
                 self._log.error(
                     "failed to take a snapshot, the log is not compacted; check the disk and its free space",
                     extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
                 )
+            now = runtime.monotonic()
+            self._refresh_at = now + max(_LOW_SPACE_INTERVAL, _RETRY_FACTOR * (now - started))
 
     def _is_outdated(self) -> bool:
         """Return whether the state is about to be replaced. An unfinished restore also needs its entries in the log."""
@@ -170,9 +235,12 @@ class Snapshots:
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
         self._metrics.fsm_persist.observe(clock() - captured)
+        self._is_compacted, self._retry_at, needs_space = False, 0.0, self._needs_space()
         self._compact(finished)
         if self._replica.snapshot == finished:
             self._last = LastSnapshot(finished.size, state, started)
+            if needs_space:
+                self._peak_bytes = finished.size
         self._metrics.raft_snapshot_take.observe(clock() - started)
         seconds, capture_seconds = round(clock() - started, 3), round(captured - started, 3)
         self._log.info(
@@ -180,8 +248,8 @@ class Snapshots:
             extra=fields(index=finished.index, bytes=finished.size, seconds=seconds, capture_seconds=capture_seconds),
         )
         await run_in_steps(view.release())
-        if self._replica.space.spare_bytes < finished.size:
-            await asyncio.to_thread(self._files.remove_older, finished)
+        if needs_space or self._replica.space.spare_bytes < finished.size:
+            await self._remove_older(finished)
 
     def _throttle(self, chunks: Iterable[bytes], drops: int) -> Iterator[bytes]:
         """Pause after each chunk. Raise `_StateReplaced` if the store drops its state, which the view would keep in memory.
@@ -297,6 +365,7 @@ class Snapshots:
             self._replica.fail(error)
             return
         self._last = LastSnapshot(meta.size, self._measure_state(), started)
+        self._record_peak()
         self._metrics.raft_fsm_restore.observe(runtime.monotonic() - started)
 
         def on_log_restarted() -> None:

@@ -13,8 +13,8 @@ from discovery.features.ranges.logic.moves import drive_move
 from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
-from discovery.features.ranges.state.owner import entry_size
 from discovery.model import commands as c
+from discovery.state.kv import entry_size
 
 from .environment import Environment
 from .group import Group

@@ -62,5 +62,5 @@ class State(FeatureState):
             yield from self.store.keyspace.release()
 
     @property
-    def size(self) -> int:
+    def large_bytes(self) -> int:
         return self.store.size if self.store else 0

@@ -53,7 +53,11 @@ class HistoryEndpoint:
     def _find_others(self) -> dict[str, ServerMember]:
         options = self._server.options
         servers, peers = find_servers(self._server.members(), options.datacenter), self._server.replica.configuration.ids()
-        return {each.name: each for each in servers if each.status in (ALIVE, FAILED) and is_current(each, peers) and each.id != options.node_id}
+        return {
+            each.name: each
+            for each in servers
+            if each.status in (ALIVE, FAILED) and is_current(each, peers) and each.id != options.node_id
+        }
 
     async def _forward(self, other: ServerMember, request: HistoryRequest) -> HistoryReply:
         try:

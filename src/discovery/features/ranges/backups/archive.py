@@ -5,10 +5,10 @@ from typing import Any, Final, NamedTuple
 
 from discovery.features.ranges.schema import Chunk, Cursor, Load, Move, RaiseIndex, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.spans import MAIN, Span
-from discovery.features.ranges.state.owner import entry_size
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
 from discovery.model.feature import Schema
 from discovery.model.records import DirEntry, Session
+from discovery.state.kv import entry_size
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader, read_rows
 
 ATTEMPT: Final = 1

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.spans import is_too_long, key_group
-from discovery.features.ranges.state.owner import entry_size
 from discovery.model.records import DirEntry
+from discovery.state.kv import entry_size
 from discovery.state.tables import Steps
 
 

@@ -7,9 +7,9 @@ from typing import Final
 from discovery.features.ranges.schema import COPYING, Chunk, Cursor
 from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import GROUP, State
-from discovery.features.ranges.state.owner import entry_size
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
 from discovery.model.records import DirEntry
+from discovery.state.kv import entry_size
 
 from .group_leader import GroupLeader
 

@@ -80,6 +80,10 @@ class State(FeatureState):
         return self._owner.size + self._target.size
 
     @property
+    def large_bytes(self) -> int:
+        return self._target.size
+
+    @property
     def size_limit(self) -> s.SetMaxSize:
         return s.SetMaxSize(self._owner.max_size, self._owner.is_full)
 
@@ -258,7 +262,7 @@ class State(FeatureState):
         owner = self._owner
         if section == "range_group":
             (row,) = rows
-            owner.ownership, owner.size, owner.max_size, owner.is_full = row.ownership, row.size, row.max_size, row.is_full
+            owner.ownership, owner.max_size, owner.is_full = row.ownership, row.max_size, row.is_full
             owner.status, owner.move, owner.delays = row.status, row.move, row.delays
             owner.install()
         elif section == "range_changed_keys":
@@ -304,7 +308,7 @@ def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:
 def retire(core: CoreTables, owner: Owner, command: Retire) -> Steps[int]:
     """Make a range whose move attempt has ended serve nothing for good, and return its state index."""
     span = span_of(command.prefix)
-    owner.ownership, owner.size, owner.move = Ownership(), 0, None
+    owner.ownership, owner.move = Ownership(), None
     owner.set_phase(_LAST_MOVE_ID, 0, DROPPED)
     for _ in core.kv.remove_between(span.start, span.end):
         yield

@@ -8,6 +8,7 @@ from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
+from discovery.state.kv import entry_size
 from discovery.state.tables import Table
 from discovery.state.txn import TREE_VERBS
 
@@ -20,18 +21,11 @@ MAX_CHANGED_KEYS: Final = 5_000_000
 _GROWING_VERBS: Final = frozenset({"set", "cas", "lock"})
 
 
-def entry_size(entry: DirEntry | None) -> int:
-    """Return what an entry counts towards the size of a range: the lengths of its key and its value."""
-    return 0 if entry is None else len(entry.key) + len(entry.value or b"")
-
-
 class Owner:
     """Implementation of `KeyOwner`, with the state that both sides of a move share. Changes of its attributes have no undo."""
 
     def __init__(self, core: CoreTables, table: StoredTable) -> None:
         self.ownership = Ownership(is_main=True)
-        self.size = 0
-        """Sum of `entry_size` in a range. The main group does not count."""
         self.max_size = 0
         self.is_full = False
         self.status = MoveStatus()
@@ -47,6 +41,11 @@ class Owner:
         self._changes, self._topics = core.changes, core.topics
         # The KV store refers to this object, and a cycle would keep a replaced state in memory.
         self._kv = weakref.proxy(core.kv)
+
+    @property
+    def size(self) -> int:
+        """Sum of `entry_size` in a range. The main group does not count."""
+        return 0 if self.ownership.is_main else int(self._kv.size)
 
     def install(self) -> None:
         """Make the KV store call the checks. A main group that has all keys and no move needs none."""
@@ -116,7 +115,5 @@ class Owner:
         return True
 
     def on_change(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
-        if not self.ownership.is_main:
-            self.size += entry_size(new) - entry_size(old)
         if self._outgoing is not None and key in self._outgoing and len(self.changed_keys) < MAX_CHANGED_KEYS:
             self.changed_keys.append(key)

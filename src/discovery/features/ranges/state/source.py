@@ -20,9 +20,10 @@ from discovery.features.ranges.schema import (
 from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
+from discovery.state.kv import entry_size
 from discovery.state.tables import Steps
 
-from .owner import MAX_CHANGED_KEYS, Owner, entry_size
+from .owner import MAX_CHANGED_KEYS, Owner
 
 CHUNK_KEYS: Final = 2048
 CHUNK_BYTES: Final = 256 * 1024
@@ -66,9 +67,7 @@ class Source:
         return owner.status
 
     def remove_rows(self, span: Span) -> Steps[None]:
-        for removed in self._kv.remove_between(span.start, span.end):
-            if not self._owner.ownership.is_main:
-                self._owner.size -= sum(map(entry_size, removed))
+        for _ in self._kv.remove_between(span.start, span.end):
             yield
 
     def _forget_changes(self) -> Steps[None]:

@@ -8,11 +8,12 @@ from discovery.features.ranges.schema import LOADED, LOADING, OWNED, Chunk, Move
 from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
+from discovery.state.kv import entry_size
 from discovery.state.ordered_map import OrderedMap
 from discovery.state.session import SESSIONS
 from discovery.state.tables import Steps, with_shared_index
 
-from .owner import Owner, entry_size
+from .owner import Owner
 
 
 class Target:
@@ -84,9 +85,8 @@ class Target:
             return owner.status
         changes.index = max(changes.index, command.source_index + 1)
         owner.ownership = owner.ownership.add(move.span)
-        owner.size += 0 if owner.ownership.is_main else self.size
         owner.set_phase(move.id, command.attempt, OWNED)
-        yield from kv.take_entries(self.rows, sorted(self._locked_keys))
+        yield from kv.take_entries(self.rows, self.size, sorted(self._locked_keys))
         kv.record_transfer(move.prefix)
         changes.released_locks += [(delay.key, delay.remaining_ns) for delay in owner.delays]
         yield from self.discard()
