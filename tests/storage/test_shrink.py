@@ -3,6 +3,7 @@
 import shutil
 import sqlite3
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -59,7 +60,7 @@ def test_shrink_in_steps_survives_a_crash_after_each(tmp_path: Path, is_compacte
             if not store.is_shrinking:
                 break
             store.compact_step(10)
-        assert max(before - after for before, after in zip(sizes, sizes[1:], strict=False)) <= MIB
+        assert max(before - after for before, after in pairwise(sizes)) <= MIB
         assert measure(tmp_path / "log") < 100_000
         assert store.get_meta("key") == b"value"
 
