@@ -64,6 +64,23 @@ async def test_deletion_ends_the_refusal(tmp_path: Path, servers: int, writers: 
         assert (await leader.get("kept"), await leader.get("new")) == (b"1", VALUE)
 
 
+@pytest.mark.parametrize("share", [0.5, 0.75])
+async def test_deletion_of_half_of_the_data_or_more_ends_the_refusal(tmp_path: Path, share: float) -> None:
+    async with start_on_small_disks(tmp_path, 1, "64m") as cluster:
+        (only,) = cluster.nodes
+        snapshots = only.server.raft_node.snapshots
+        snapshots._retry_at = math.inf
+        with pytest.raises(RequestFailed, match="only deletions are accepted"):
+            await write(only, "large/", 200)
+        keys, replica = list(only.server.store.kv.rows), only.server.replica
+        count = int(len(keys) * share) + 1
+        await replica.propose_group([c.KV("delete", key) for key in keys[:count]])
+        snapshots._retry_at = 0
+        await wait_for_space(cluster, (len(keys) - count) * len(VALUE) + 2 * MIB)
+        await only.put("new", VALUE)
+        assert await only.get(keys[-1]) == VALUE
+
+
 async def test_space_of_large_values_among_small_ones_returns_on_a_large_disk(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader = await cluster.leader()

@@ -2,6 +2,8 @@
 
 Below a reserve, this server accepts only writes that need no further space, such as deletions. An operator can thus free space
 before the disk is full. Results of health checks are accepted too, so that clients do not use failed instances.
+
+Only a snapshot returns the space of deleted data. So a server also keeps space for a snapshot of half of its data.
 """
 
 import asyncio
@@ -26,6 +28,8 @@ _RETRY_PAUSE: Final = 30.0
 _RECOVERY_FACTOR: Final = 1.25
 """Multiple of the reserve at which writes are accepted again."""
 _MIN_UNCHECKED_BYTES: Final = 64 << 10
+_MAX_SNAPSHOT_RESERVE: Final = 768 << 20
+"""Limit of the bytes that are kept for a snapshot. The alert about a filling disk thus precedes every refusal."""
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes and services that add data, or replace it by other data of any size."""
 
@@ -51,7 +55,11 @@ class DiskSpace:
         self._log = log
         self._tasks = BackgroundTasks()
         self._free_bytes = self._required_bytes = 0
-        self._growth_bytes = 0
+        self._growth_bytes = self._snapshot_reserve = 0
+        self.new_snapshot_bytes = 0
+        """Bytes that `guard` has passed. They are the purpose of the snapshot reserve, and count towards it until a reset."""
+        self.estimate_snapshot: Callable[[], int] = lambda: 0
+        """Returns the bytes of the snapshot for which space is kept."""
         self._left_bytes = 0
         """Free space that remains when all accepted commands are stored."""
         self._unchecked_bytes = 0
@@ -89,9 +97,11 @@ class DiskSpace:
     def snapshot_bytes(self) -> int:
         """Bytes that a new snapshot could have at the last check.
 
-        It may use half of the free space in any case, because a snapshot is the only way to shorten the log.
+        It may use half of the free space in any case, because a snapshot is the only way to shorten the log. While writes are
+        refused, it may also use half of the reserve.
         """
-        return max(self._free_bytes - int(self._required_bytes * _RECOVERY_FACTOR), self._free_bytes // 2)
+        kept = int(self._required_bytes * (0.5 if self.is_low else _RECOVERY_FACTOR))
+        return max(self._free_bytes - kept, self._free_bytes // 2)
 
     def measure_snapshot_space(self) -> int:
         """Return the present `snapshot_bytes`. Raises `OSError`."""
@@ -118,6 +128,7 @@ class DiskSpace:
         for chunk in chunks:
             if measure_space(self._directory).free_bytes - len(chunk) < limit:
                 raise OSError(errno.ENOSPC, f"no space left in {self._directory}, except {limit} bytes for the Raft log")
+            self.new_snapshot_bytes += len(chunk)
             yield chunk
 
     async def _check_periodically(self) -> None:
@@ -139,21 +150,29 @@ class DiskSpace:
     def _update(self) -> None:
         # A command is written twice: to the write-ahead log, and to the database.
         free_bytes = self._left_bytes = max(0, self._free_bytes - self._growth_bytes - 2 * self.measure_proposals())
-        self._unchecked_bytes = max(_MIN_UNCHECKED_BYTES, (free_bytes - self._required_bytes) // 4)
-        values = fields(directory=self._directory, free_bytes=free_bytes, required_bytes=self._required_bytes)
-        if not self.is_low and free_bytes < self._required_bytes:
+        # Some network file systems report no sizes, and so have no reserve.
+        limit = _MAX_SNAPSHOT_RESERVE if self._required_bytes else 0
+        self._snapshot_reserve = max(0, min(self.estimate_snapshot(), limit) - self.new_snapshot_bytes)
+        required_bytes = self._required_bytes + self._snapshot_reserve
+        self._unchecked_bytes = max(_MIN_UNCHECKED_BYTES, (free_bytes - required_bytes) // 4)
+        values = fields(directory=self._directory, free_bytes=free_bytes, required_bytes=required_bytes)
+        if not self.is_low and free_bytes < required_bytes:
             self.is_low = True
             self._log.error("disk space is low, this server accepts only deletions; free disk space or delete data", extra=values)
-        elif self.is_low and free_bytes >= self._required_bytes * _RECOVERY_FACTOR:
+        elif self.is_low and free_bytes >= self._recovery_bytes:
             self.is_low = False
             self._log.info("disk space is sufficient again, all writes are accepted", extra=values)
+
+    @property
+    def _recovery_bytes(self) -> int:
+        return int(self._required_bytes * _RECOVERY_FACTOR) + self._snapshot_reserve
 
     def check(self, command: c.Command) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
         if self.is_low and _needs_space(self._schema, command):
             raise RequestFailed(
                 f"no space for new data: {self._directory} has {self._left_bytes} bytes left, expected at least "
-                f"{int(self._required_bytes * _RECOVERY_FACTOR)}; only deletions are accepted until there is more space. The "
+                f"{self._recovery_bytes}; only deletions are accepted until there is more space. The "
                 f"space of deleted data returns when the remaining data has at most {self.snapshot_bytes} bytes"
             )
 

@@ -90,6 +90,7 @@ class Snapshots:
         self._tasks = BackgroundTasks()
         replica.hooks.install_snapshot = self._start_install
         replica.hooks.log_grown = self._record_peak
+        replica.space.estimate_snapshot = self._estimate_reserve
 
     def start(self) -> None:
         self._tasks.spawn(keep_running(self._take_when_due))
@@ -165,6 +166,11 @@ class Snapshots:
     def _estimate_bytes(self) -> int:
         return self._last.estimate_next_bytes(self._measure_state())
 
+    def _estimate_reserve(self) -> int:
+        """Return half of the state before deletions, so that new writes cannot take the space before the snapshot does."""
+        size = self._estimate_bytes()
+        return min(size, max(size, self._peak_bytes) // 2)
+
     def _estimate_share(self) -> float:
         """Return the size of a new snapshot as a multiple of the space that it may use."""
         return self._estimate_bytes() / max(1, self._replica.space.snapshot_bytes)
@@ -205,7 +211,7 @@ class Snapshots:
                     "failed to take a snapshot, the log is not compacted; check the disk and its free space",
                     extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
                 )
-            now = runtime.monotonic()
+            self._replica.space.new_snapshot_bytes, now = 0, runtime.monotonic()
             self._refresh_at = now + max(_LOW_SPACE_INTERVAL, _RETRY_FACTOR * (now - started))
 
     def _is_outdated(self) -> bool:
