@@ -68,7 +68,11 @@ class Model:
         self.servers[name] = ServerView(name, name, zone, processes=2, is_up=True)
 
     def set_up(self, name: str, is_up: bool) -> None:
-        self.servers[name] = self.servers[name]._replace(is_up=is_up)
+        self.servers[name] = self.servers[name]._replace(is_up=is_up, is_removed=False)
+
+    def remove(self, name: str) -> None:
+        """Remove a failed server from the main group. `set_up` adds it again, with its replicas."""
+        self.servers[name] = self.servers[name]._replace(is_up=False, is_removed=True)
 
     def create(self, prefix: str, replicas: int = 3, **settings: Any) -> None:
         self.table = declarations.create_prefix(self.survey, CreateRequest(prefix=prefix, replicas=replicas, **settings))

@@ -88,6 +88,32 @@ def test_failed_replica_stays_while_no_server_can_replace_it() -> None:
     assert model.list_holders() == ["s1", "s2", "s3"]
 
 
+def test_replica_of_a_removed_server_votes_until_its_successor_does() -> None:
+    model = start("abc")
+    old = model.table.ranges[0].replicas[2]
+    model.remove("s3")
+    model.settle()
+    model.trailing = {"s4": 0}
+    model.add_server("c")
+    model.settle()
+    assert (get_state(model), model.groups[1].members[old.id]) == ("adding s4", True)
+    model.trailing = {}
+    model.settle()
+    assert (model.list_holders(), get_state(model), model.now) == (["s1", "s2", "s4"], "healthy", 0)
+    assert not model.survey.avoided_until
+
+
+def test_removed_servers_keep_their_replicas_in_a_range_without_majority() -> None:
+    model = start("abcde")
+    model.remove("s1")
+    model.remove("s2")
+    model.settle()
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "no leader")
+    model.set_up("s1", True)
+    model.settle()
+    assert (model.list_holders(), get_state(model)) == (["s1", "s3", "s4"], "healthy")
+
+
 def test_lost_directory_is_replaced_under_a_new_id() -> None:
     model = start("abca")
     lost = model.table.ranges[0].replicas[1]
@@ -436,7 +462,7 @@ def disturb(model: Model) -> None:
     rng = model.rng
     name, prefix = rng.choice(list(model.servers)), f"{rng.choice('abcd')}/"
     try:
-        match rng.randrange(13):
+        match rng.randrange(14):
             case 0 | 1:
                 model.set_up(name, not model.servers[name].is_up)
             case 2:
@@ -455,6 +481,8 @@ def disturb(model: Model) -> None:
                 model.let_merge_time_pass()
             case 11:
                 model.table = declarations.set_boundary(model.survey, f"{prefix}{rng.choice('vw')}/", is_kept=rng.random() < 0.5)
+            case 12:
+                model.remove(name)
             case _:
                 model.servers[name] = model.servers[name]._replace(is_leaving=not model.servers[name].is_leaving)
     except (InvalidRequest, NotFound):
@@ -472,7 +500,7 @@ def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> 
             model.rng.choice(steps)() if model.rng.random() < 0.85 else disturb(model)
         model.settle()
         for name, server in model.servers.items():
-            model.servers[name] = server._replace(is_up=True, is_leaving=False)
+            model.servers[name] = server._replace(is_up=True, is_leaving=False, is_removed=False)
             model.table = declarations.set_draining(model.survey, name, is_draining=False)
         model.settle()
         # A server that was too slow to start a replica is avoided for some hours.

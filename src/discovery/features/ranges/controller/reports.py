@@ -9,6 +9,7 @@ from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
 from discovery.model.requests import Request
 from discovery.model.server_members import find_servers
 from discovery.raft.messages import Server
@@ -68,15 +69,16 @@ class Reports:
         """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
         server, previous = self._server, self.get_survey()
         names: dict[str, str] = {each.id: each.name for each in find_servers(server.members(), server.options.datacenter)}
-        holders = (each.server for row in previous.table.ranges for each in row.replicas)
+        holders = {each.server: each.server_name for row in previous.table.ranges for each in row.replicas}
+        running_names = {fold(names[server_id]) for server_id, reply in replies.items() if reply and server_id in names}
         self._servers = {}
         for server_id in sorted({*replies, *names, *holders}):
-            known = previous.get_server(server_id)
+            known = previous.servers.get(server_id) or ServerView(server_id, holders.get(server_id) or server_id)
             name = names.get(server_id, known.name)
             if reply := replies.get(server_id):
                 view = ServerView(server_id, name, reply.zone, reply.processes, is_up=True, is_leaving=reply.is_leaving)
             else:
-                view = known._replace(name=name, is_up=False)
+                view = known._replace(name=name, is_up=False, is_removed=server_id not in replies or fold(name) in running_names)
             self._servers[server_id] = view
 
     def _update_boundaries(self) -> None:

@@ -66,7 +66,8 @@ def count_leaders(survey: Survey) -> Counter[str]:
 def create_replica(table: RangeTable, replica_id: int, server: ServerView) -> RangeReplica:
     """Return a replica in the server's process with the fewest replicas."""
     load = Counter(each.process for row in table.ranges for each in row.replicas if each.server == server.id)
-    return RangeReplica(id=replica_id, server=server.id, process=min(range(server.processes), key=load.__getitem__))
+    process = min(range(server.processes), key=load.__getitem__)
+    return RangeReplica(id=replica_id, server=server.id, process=process, server_name=server.name)
 
 
 def add_range(survey: Survey, prefix: RangedPrefix) -> RangeTable | None:

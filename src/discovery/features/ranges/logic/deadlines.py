@@ -49,15 +49,18 @@ class Deadlines:
                 self.avoided_until[replica.server] = now + _AVOIDANCE_FACTOR * limit
 
     def _follow_silent(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
-        """Yield the replicas without a report."""
+        """Yield the replicas without a report. That of a removed server is overdue at once.
+
+        It stays a voter until its successor is one, so a removal that is wrong or withdrawn costs only a copy of the range.
+        """
         previous, self._silent_since = self._silent_since, {}
         for row in survey.table.ranges:
             open_seconds = _choose_limit(row, max(repair_after, _MIN_OPEN_SECONDS))
             for replica in row.replicas:
                 if replica.id not in survey.reports:
-                    is_up = survey.get_server(replica.server).is_up
-                    since = self._silent_since[replica.id, is_up] = previous.get((replica.id, is_up), now)
-                    yield _Wait(replica, since, open_seconds if is_up else repair_after)
+                    server = survey.get_server(replica.server)
+                    since = self._silent_since[replica.id, server.is_up] = previous.get((replica.id, server.is_up), now)
+                    yield _Wait(replica, since, 0.0 if server.is_removed else open_seconds if server.is_up else repair_after)
 
     def _follow_newcomers(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
         """Yield the newcomers of ranges with a leader. The wait continues if one fails and starts again without progress."""

@@ -11,7 +11,10 @@ from discovery.features.ranges.schema.control import DEFAULT_REPLICAS, MemberRep
 
 
 class ServerView(NamedTuple):
-    """Server with the node ID `id`. `is_up`: it is in the main group, and has replied to the last request for a report."""
+    """Server with the node ID `id`. `is_up`: it is in the main group, and has replied to the last request for a report.
+
+    `is_removed`: it is not in the Raft configuration of the main group, or it is down and a running server has its name.
+    """
 
     id: str
     name: str
@@ -19,6 +22,7 @@ class ServerView(NamedTuple):
     processes: int = 1
     is_up: bool = False
     is_leaving: bool = False
+    is_removed: bool = False
 
     @property
     def failure_domain(self) -> tuple[str, str]:

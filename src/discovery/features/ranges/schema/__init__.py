@@ -53,6 +53,8 @@ class RangeReplica(Record, frozen=True, kw_only=True):
     started: bool = False
     """Whether its directory has been created. It may use Raft only from then on, and must never create the directory again."""
     leaving: bool = False
+    server_name: str = ""
+    """Name that the server had when it got the replica. Gossip forgets a lost server, at the latest when all others restart."""
 
 
 class Range(Record, frozen=True, kw_only=True):
