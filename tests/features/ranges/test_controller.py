@@ -103,7 +103,7 @@ def test_create_and_delete_under_writes_lose_nothing(cluster: RangeCluster) -> N
         wait_for_writes(written)
         cluster.create("vault/")
         wait_for_writes(written)
-        until(lambda: get_range(cluster)["Keys"] > 20 and get_range(cluster)["WriteRate"], "figures of the range")
+        until(lambda: (get_range(cluster)["Keys"] or 0) > 20 and get_range(cluster)["WriteRate"], "figures of the range")
         assert agent.http("GET", "/v1/kv/vault/lock") == locked
         cluster.delete("vault/")
         wait_for_writes(written)

@@ -428,6 +428,20 @@ def test_size_limit_counts_all_ranges_of_a_prefix() -> None:
     assert not model.table.prefixes[0].is_full
 
 
+@pytest.mark.parametrize("cause", ["no report", "restart", "learner"])
+def test_size_is_unknown_without_a_voter_that_has_applied_its_log(cause: str) -> None:
+    model = start_tenants("abc", 8, max_size=150 * KIB)
+    known = status.build_list(model.survey)
+    lose(model, "s1", "s2")
+    assert [each.size for each in status.build_list(model.survey).ranges] == [each.size for each in known.ranges]
+    changes: dict[str, Any] = {"is_replaying": True} if cause == "restart" else {"members": ()}
+    model.reports = {key: replace(each, size=0, **changes) for key, each in model.reports.items() if cause != "no report"}
+    model.control()
+    listed = status.build_list(model.survey)
+    assert {(each.keys, each.size, each.write_rate) for each in listed.ranges} == {(None, None, None)}
+    assert (listed.prefixes[0].size, model.table.prefixes[0].is_full) == (None, True)
+
+
 def test_new_servers_get_their_share_of_replicas_and_leaders() -> None:
     model = start_tenants("abc", 32)
     for zone in "abc":
@@ -517,7 +531,7 @@ def check_final_placement(model: Model) -> None:
         own = [each for each in listed.ranges if each.prefix == prefix.prefix]
         assert [*(each.start for each in own), ""] == [prefix.prefix, *(each.end for each in own)]
         assert set(prefix.boundaries) <= {each.start for each in own}
-        assert not prefix.depth or max(each.size for each in own) <= prefix.split_size
+        assert not prefix.depth or all(each.size is not None and each.size <= prefix.split_size for each in own)
     for row in model.table.ranges:
         assert model.groups[row.id].members == {each.id: True for each in row.replicas}
         zones = Counter(model.servers[each.server].failure_domain for each in row.replicas)

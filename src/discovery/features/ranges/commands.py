@@ -24,6 +24,7 @@ _POLL_SECONDS: Final = 0.25
 _OUTAGE_SECONDS: Final = 60.0
 """Time for which a waiting command tolerates failed requests, as during an election."""
 _CONFIRMATION: Final = "yes"
+_UNKNOWN: Final = "unknown"
 _NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
 _SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}
 """Fields of the settings of a prefix, by their flags."""
@@ -82,7 +83,8 @@ def _read_settings(args: Arguments) -> dict[str, int]:
 
 def _describe_ranges(status: RangeList, prefix: str) -> str:
     ranges = [each for each in status.ranges if each.prefix == prefix]
-    return "; ".join(f"range {each.id}: {each.state}, {each.keys:,} keys" for each in ranges) or "waiting for the leader"
+    texts = (f"range {each.id}: {each.state}" + ("" if each.keys is None else f", {each.keys:,} keys") for each in ranges)
+    return "; ".join(texts) or "waiting for the leader"
 
 
 def _create(args: Arguments) -> None:
@@ -170,10 +172,10 @@ def _format_range(row: RangeStatus, prefix: PrefixStatus | None) -> list[str]:
         str(row.id),
         row.start,
         row.end or "(end)",
-        str(row.keys),
-        format_size(row.size),
+        _UNKNOWN if row.keys is None else str(row.keys),
+        _UNKNOWN if row.size is None else format_size(row.size),
         format_size(prefix.max_size) if prefix and prefix.max_size else "-",
-        f"{row.write_rate:.0f}",
+        _UNKNOWN if row.write_rate is None else f"{row.write_rate:.0f}",
         row.leader or "-",
         " ".join(f"{each.server}({each.zone})" if each.zone else each.server for each in row.replicas),
         row.state,

@@ -48,6 +48,7 @@ class Members:
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
+            is_replaying=replica.is_unreplayed or replica.is_recovering,
         )
 
     def _measure_write_rate(self) -> float:

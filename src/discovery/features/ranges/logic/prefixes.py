@@ -51,8 +51,8 @@ def list_small_neighbours(survey: Survey, prefix: RangedPrefix) -> list[tuple[st
         (key, lower, upper)
         for key, lower, upper in pairs
         if key not in prefix.boundaries
-        and lower.reports
-        and upper.reports
+        and lower.has_figures
+        and upper.has_figures
         and lower.figures.size + upper.figures.size < prefix.split_size / _MERGE_FRACTION
     ]
 
@@ -98,8 +98,8 @@ def _mark_full(survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView])
     """Tell the ranges of a prefix whether together they have reached its limit. Each knows only its own size."""
     used = [view for view in views if view.row.span]
     is_full = prefix.depth > 0 and 0 < prefix.max_size <= sum(view.figures.size for view in used)
-    # The size of a range without reports is unknown, and so is that of keys that are moving.
-    is_known = all(view.reports and not survey.table.find_move(view.row.id) for view in used)
+    # The size of keys that are moving is unknown too.
+    is_known = all(view.has_figures and not survey.table.find_move(view.row.id) for view in used)
     if is_full == prefix.is_full or not (is_full or is_known or not prefix.max_size):
         return None
     event = "ranged prefix is full" if is_full else "ranged prefix accepts new data again"

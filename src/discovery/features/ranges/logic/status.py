@@ -50,7 +50,7 @@ def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
         replicas=prefix.replicas,
         max_size=prefix.max_size,
         split_size=prefix.split_size,
-        size=sum(view.figures.size for view in views),
+        size=sum(view.figures.size for view in views) if all(view.has_figures for view in views) else None,
         state=control.DELETING if prefix.deleting else control.READY if views else control.CREATING,
     )
 
@@ -58,16 +58,16 @@ def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
 def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
     row, whole, move = view.row, span_of(view.row.prefix), survey.table.find_move(view.row.id)
     span = row.span or (move.span if move else whole)
-    figures = view.figures
+    figures = view.figures if view.has_figures else None
     leaders = (each.server for each in row.replicas if view.leader and each.id == view.leader.id)
     return RangeStatus(
         id=row.id,
         prefix=row.prefix,
         start=span.start,
         end="" if span.end == whole.end else span.end,
-        keys=figures.keys,
-        size=figures.size,
-        write_rate=figures.write_rate,
+        keys=figures.keys if figures else None,
+        size=figures.size if figures else None,
+        write_rate=figures.write_rate if figures else None,
         leader=next((survey.get_server(each).name for each in leaders), ""),
         replicas=sorted((_build_replica(survey, view, each) for each in row.replicas), key=lambda each: each.server),
         state=_describe_state(survey, view),

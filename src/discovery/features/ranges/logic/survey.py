@@ -113,8 +113,15 @@ class RangeView:
 
     @property
     def figures(self) -> ReplicaReport:
-        """Report with the most recent number of keys and size. They are 0 if no replica reports."""
+        """Report with the most recent number of keys and size. Without `has_figures`, they may be too low."""
         return self.leader or self.find_longest_log() or ReplicaReport(id=0)
+
+    @property
+    def has_figures(self) -> bool:
+        """Whether the number of keys and the size are known."""
+        report = self.figures
+        is_current_voter = not report.is_replaying and any(each.voter for each in report.members if each.id == report.id)
+        return self.leader is not None or is_current_voter or not self.has_data
 
     @cached_property
     def wanted(self) -> int:

@@ -6,7 +6,7 @@ The main leader executes the requests. They return when the range table has chan
 from typing import Any, Final
 
 from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
+from discovery.model.naming import always, new_list, null
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, Empty, Request
 
@@ -81,14 +81,17 @@ class RecoverReply(Record, frozen=True, kw_only=True):
 
 
 class PrefixStatus(Record, frozen=True, kw_only=True):
-    """Ranged prefix. Its state is `creating`, `ready` or `deleting`. Sizes are bytes."""
+    """Ranged prefix. Its state is `creating`, `ready` or `deleting`. Sizes are bytes.
+
+    `size` is null while that of one of its ranges is unknown.
+    """
 
     prefix: str = always(str)
     depth: int = always(int)
     replicas: int = always(int)
     max_size: int = always(int)
     split_size: int = always(int)
-    size: int = always(int)
+    size: int | None = always(null)
     state: str = always(str)
 
 
@@ -107,6 +110,7 @@ class ReplicaStatus(Record, frozen=True, kw_only=True):
 class RangeStatus(Record, frozen=True, kw_only=True):
     """Range. An empty `end` is the end of the prefix. `size` is in bytes, and `write_rate` per second.
 
+    These two and `keys` are null while no reachable replica has applied its log, which needs a leader after a restart.
     `leader` is the name of a server, or empty. `healthy`: the range has a leader, and all its voters follow it.
     """
 
@@ -114,9 +118,9 @@ class RangeStatus(Record, frozen=True, kw_only=True):
     prefix: str = always(str)
     start: str = always(str)
     end: str = always(str)
-    keys: int = always(int)
-    size: int = always(int)
-    write_rate: float = always(float)
+    keys: int | None = always(null)
+    size: int | None = always(null)
+    write_rate: float | None = always(null)
     leader: str = always(str)
     replicas: list[ReplicaStatus] = always(new_list)
     state: str = always(str)
@@ -150,6 +154,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
     too large into halves. `is_outdated`: it serves no requests, because its server does not know the present tokens and sessions.
     `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
+    `is_replaying`: its store is older than it once was, so `keys` and `size` say nothing about the range.
     """
 
     id: int
@@ -165,6 +170,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     split_key: str = ""
     is_outdated: bool = False
     unfit_to_lead: tuple[int, ...] = ()
+    is_replaying: bool = False
 
 
 class ServerReport(Record, frozen=True, kw_only=True):

@@ -24,13 +24,14 @@ function renderReplica({ Server, Voter, Healthy }, place, leader) {
 
 function renderRow({ ID, Prefix, Keys, Size, WriteRate, Leader, Replicas, State, state, span, share }) {
   const replicas = Replicas.toSorted((a, b) => Number(b.Server === Leader) - Number(a.Server === Leader));
+  const figures = Keys === null ? "figures unknown" : `${count(Keys, "key")}, ${number(Math.round(WriteRate))} writes/s`;
   return html`
     <${Shape} state=${state} />
     <div>
       <a class="name cut" href=${keyLink(Prefix)} title=${span}><b>${Prefix}</b> ${span}</a>
-      <div class="cut quiet">Range ${ID}, ${count(Keys, "key")}, ${number(Math.round(WriteRate))} writes/s</div>
+      <div class="cut quiet">Range ${ID}, ${figures}</div>
     </div>
-    <div class="size">${size(Size)}<div class="log" style=${{ "--share": `${100 * share}%` }} /></div>
+    <div class="size">${Size === null ? "unknown" : size(Size)}<div class="log" style=${{ "--share": `${100 * share}%` }} /></div>
     <div class="replicas">
       <div class="cut">${replicas.map((replica, place) => renderReplica(replica, place, Leader))}</div>
       <div class="cut ${state === "passing" ? "" : state}">${State !== "healthy" && capitalize(State)}</div>

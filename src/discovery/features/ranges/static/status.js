@@ -35,7 +35,8 @@ export const isMoving = ({ State }) => /^(adding|removing|moving|creating|restor
 
 export function describeTotals({ Ranges }) {
   const sum = (field) => Ranges.reduce((total, range) => total + range[field], 0);
-  return `${count(Ranges.length, "range")} with ${count(sum("Keys"), "key")} and ${size(sum("Size"))}.`;
+  const bound = Ranges.some((range) => range.Keys === null) ? "at least " : "";
+  return `${count(Ranges.length, "range")} with ${bound}${count(sum("Keys"), "key")} and ${size(sum("Size"))}.`;
 }
 
 export const NoRanges = () => html`
