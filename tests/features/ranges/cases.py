@@ -22,7 +22,7 @@ ACCESS_CASES: Final = (
     Case(control.RANGE_DELETE, control.DeleteRequest(prefix="none/"), ("operator:write",)),
     Case(control.RANGE_SPLIT, control.SplitRequest(key="none/a/"), ("operator:write",)),
     Case(control.RANGE_DRAIN, control.DrainRequest(server="none"), ("operator:write",)),
-    Case(control.RANGE_RECOVER, control.RecoverRequest(id=1), ("operator:write",)),
+    Case(control.RANGE_RECOVER, control.RecoverRequest(ids=(1,)), ("operator:write",)),
     Case(ROUTES, RoutesRequest(node="n1"), ("node:write:n1",)),
 )
 COMMAND_TAGS: Final = (

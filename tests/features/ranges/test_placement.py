@@ -5,6 +5,8 @@ from itertools import product
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.features.ranges.backups.restore import WAIT_SECONDS, _add_staged
@@ -12,7 +14,7 @@ from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.logic.placement import choose_new_leader
 from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
-from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.schema.control import CreateRequest, RecoveryPlan, UpdateRequest
 from discovery.features.ranges.schema.spans import span_of
 from discovery.model.errors import InvalidRequest, NotFound
 
@@ -245,22 +247,60 @@ def test_server_is_needed_only_if_the_others_are_no_majority() -> None:
 def test_range_without_majority_waits_for_the_operator() -> None:
     model = start("abcde")
     with pytest.raises(InvalidRequest, match="needs no recovery"):
-        declarations.recover_range(model.survey, 1)
+        declarations.recover_ranges(model.survey, [1])
     lose(model, "s1", "s2")
     repair(model)
     assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "no leader")
-    model.table = declarations.recover_range(model.survey, 1)
+    model.table = declarations.recover_ranges(model.survey, [1])
     model.settle()
     assert (model.list_holders(), get_state(model)) == (["s3", "s4", "s5"], "healthy")
+
+
+@given(st.lists(st.sampled_from(["running", "starting", "down", "removed", "emptied"]), min_size=5, max_size=5))
+def test_plan_of_recovery_names_exactly_the_ranges_that_can_and_must_be_recovered(states: list[str]) -> None:
+    model = start("     ", "a/", "b/", "c/", "d/")
+    by_name = dict(zip(model.servers, states, strict=True))
+    for name, state in by_name.items():
+        model.servers[name] = model.servers[name]._replace(is_up=state not in ("down", "removed"), is_removed=state == "removed")
+    model.broken = {name for name, state in by_name.items() if state == "starting"}
+    model.directories = {key: name for key, name in model.directories.items() if by_name[name] != "emptied"}
+    model.report()
+    recoverable = []
+    for listed in status.build_list(model.survey).ranges:
+        names = [each.server for each in listed.replicas]
+        running, starting = ([name for name in names if by_name[name] == state] for state in ("running", "starting"))
+        lost = [name for name in names if name not in running + starting]
+        plan = RecoveryPlan(survivor="".join(running), lost=lost, starting=starting)
+        assert listed.recovery == (None if len(running) > 1 else plan)
+        if len(running) == 1 and not starting:
+            recoverable.append(listed.id)
+        else:
+            reason = "needs no recovery" if len(running) > 1 else "has not opened" if starting else "No replica"
+            with pytest.raises(InvalidRequest, match=reason):
+                declarations.recover_ranges(model.survey, [*recoverable, listed.id])
+    model.table = declarations.recover_ranges(model.survey, recoverable)
+    assert {row.id for row in model.table.ranges if row.recovery} == set(recoverable)
+    assert not any(each.recovery for each in status.build_list(model.survey).ranges if each.id in recoverable)
+    model.settle()
+    assert all(each.leader for each in status.build_list(model.survey).ranges if each.id in recoverable)
+
+
+def test_recovery_stops_waiting_for_a_replica_that_never_starts() -> None:
+    model = start("abc")
+    model.broken = {"s2"}
+    lose(model, "s1")
+    repair(model)
+    assert status.build_list(model.survey).ranges[0].recovery == RecoveryPlan(survivor="s3", lost=["s1", "s2"])
+    assert declarations.recover_ranges(model.survey, [1]).ranges[0].recovery
 
 
 def test_recovery_without_any_replica_is_refused() -> None:
     model = start("abcde")
     lose(model, "s1", "s2", "s3")
     with pytest.raises(InvalidRequest, match="No replica of range 1"):
-        declarations.recover_range(model.survey, 1)
+        declarations.recover_ranges(model.survey, [1])
     with pytest.raises(NotFound, match="Unknown range 9"):
-        declarations.recover_range(model.survey, 9)
+        declarations.recover_ranges(model.survey, [9])
 
 
 @pytest.mark.parametrize(

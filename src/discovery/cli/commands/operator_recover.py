@@ -144,7 +144,9 @@ def _build_server_rows(plan: RecoveryPlan) -> list[list[str]]:
 def _format_result(plan: RecoveryPlan, copy: Path) -> str:
     return (
         f"Done. The log as it was is in {copy}.\n"
-        f"Now start {plan.best.id} and the other survivors. The other survivors learn the new configuration from it."
+        f"Now start {plan.best.id} and the other survivors. The other survivors learn the new configuration from it.\n"
+        'If the cluster has ranges, run "discovery range recover -all" when all survivors run and have a leader.\n'
+        "Ranges that have lost their majority stay unavailable until then. It may lose writes too, and shows its plan first."
     )
 
 

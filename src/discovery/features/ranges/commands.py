@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -17,7 +17,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.config.sizes import format_size, parse_size
 
-from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus
+from .schema.control import DEFAULT_REPLICAS, DELETING, READY, PrefixStatus, RangeList, RangeStatus, RecoveryPlan
 
 _PATH: Final = "/v1/operator/range"
 _POLL_SECONDS: Final = 0.25
@@ -206,38 +206,80 @@ def _drain(args: Arguments) -> None:
     print_result(args, text, {"Server": server, "Done": is_done})
 
 
-def _recover(args: Arguments) -> None:
-    if "id" not in args.explicit:
-        raise CommandError('Missing -id: pass the ID of a range from "range list"')
-    client, range_id = create_client(args), args.number("id")
+# --- Recovery ---
 
-    def read_range() -> RangeStatus:
-        if found := next((each for each in _read_list(client).ranges if each.id == range_id), None):
-            return found
-        raise CommandError(f'Error recovering range: there is no range {range_id}. "range list" shows the IDs.')
+
+def _recover(args: Arguments) -> None:
+    if "id" not in args.explicit and not args.flag("all"):
+        raise CommandError('Missing -id or -all: pass the ID of a range from "range list", or recover all without a majority')
+    client = create_client(args)
+    with error_context("Error recovering range"):
+        rows = _select_ranges(args, client)
+        # The servers decide about a range that the operator has named, with newer reports than those of the list.
+        hopeless = [row for row in rows if row.recovery and not row.recovery.survivor and args.flag("all")]
+        ids = [row.id for row in rows if row not in hopeless]
+        if rows and not is_json(args):
+            print(_format_plan(rows), flush=True)
+        server = ""
+        if ids and not args.flag("dry-run"):
+            _confirm(args)
+            server = client.post(f"{_PATH}/recover/{','.join(map(str, ids))}").json()["Server"]
 
     def describe_rest() -> str:
-        row = read_range()
-        return "" if row.leader else row.state
+        waiting = [row for row in _read_list(client).ranges if row.id in ids and not row.leader]
+        return f"{len(waiting)} of {len(ids)} have no leader yet, such as range {waiting[0].id}" if waiting else ""
 
-    with error_context("Error recovering range"):
-        _confirm(args, read_range())
-        server = client.post(f"{_PATH}/recover/{range_id}").json()["Server"]
-    is_done = _wait(args, f"Recovering range {range_id}", describe_rest)
-    print_result(
-        args, f"Range {range_id} continues from its replica on {server}", {"ID": range_id, "Server": server, "Done": is_done}
+    is_done = not args.flag("dry-run") and _wait(args, "Recovering ranges", describe_rest)
+    text = "Nothing was changed" if rows else "No range needs a recovery"
+    if server:
+        subject = f"Range {ids[0]} continues from its replica" if len(ids) == 1 else f"{len(ids)} ranges continue from replicas"
+        text = escape_unprintable(f"{subject} on {server}")
+    selection = {} if args.flag("all") else {"ID": ids[0]}
+    print_result(args, text, {**selection, "Server": server, "Ranges": msgspec.to_builtins(rows), "Done": is_done})
+    if hopeless:
+        raise CommandError(
+            f"These ranges have no surviving replica, and stay unavailable: {', '.join(str(row.id) for row in hopeless)}. "
+            "Start one of their servers, and repeat this command. Otherwise restore a backup, which loses all changes of the "
+            "cluster since then."
+        )
+
+
+def _select_ranges(args: Arguments, client: Client) -> list[RangeStatus]:
+    """Return the range of `-id`, or all without a majority, after the running servers have opened their replicas."""
+    with Progress("Waiting for replicas that are starting") as progress:
+        while True:
+            ranges = _read_list(client).ranges
+            rows = [row for row in ranges if (row.recovery if args.flag("all") else row.id == args.number("id"))]
+            if not (starting := sorted({name for row in rows if row.recovery for name in row.recovery.starting})):
+                break
+            progress.activity = escape_unprintable(f"Waiting for the replicas on {', '.join(starting)} to start")
+            time.sleep(_POLL_SECONDS)
+    if not (rows or args.flag("all")):
+        raise CommandError(f'Error recovering range: there is no range {args.number("id")}. "range list" shows the IDs.')
+    return rows
+
+
+def _format_plan(rows: Sequence[RangeStatus]) -> str:
+    table = [["ID", "Start", "End", "State", "Continues on", "Lost replicas"]]
+    for row in rows:
+        plan = row.recovery or RecoveryPlan()
+        cells = [str(row.id), row.start, row.end or "(end)", row.state, plan.survivor or "-", " ".join(plan.lost) or "-"]
+        table.append(list(map(escape_unprintable, cells)))
+    return (
+        f"{format_table(table)}\n\n"
+        "A range continues from its surviving replica with the newest log. This may be lost:\n"
+        "- Acknowledged writes, deletions and locks that only the lost replicas have stored.\n"
+        "- Keys that moved into the range after the survivor had failed. The log of its server then names their span.\n"
+        "Do not start a lost server with its old directories of these ranges: they could serve old data."
     )
 
 
-def _confirm(args: Arguments, row: RangeStatus) -> None:
+def _confirm(args: Arguments) -> None:
     if args.flag(_CONFIRMATION):
         return
     if is_json(args):
         raise CommandError("Error recovering range: -format=json allows no confirmation, so -yes is required")
-    print(escape_unprintable(f'Range {row.id} has the keys from "{row.start}". Its state is: {row.state}.'))
-    print("It will continue from the surviving replica with the newest log. Writes that only the others have stored are lost.")
-    print("So are keys that moved into the range after that replica had failed. The log of its server then names their span.")
-    print(f'Type "{_CONFIRMATION}" if the other replicas will never return: ', end="", flush=True)
+    print(f'Type "{_CONFIRMATION}" if the lost replicas will never return: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")
 
@@ -298,15 +340,18 @@ RANGE: Final = Group(
         ),
         "recover": Action(
             "range recover [options]",
-            "Continues a range after the permanent loss of most of its replicas",
+            "Continues ranges after the permanent loss of most of their replicas",
             _recover,
             (
                 *_FLAGS,
-                Flag("id", FlagType.UINT, "ID of the range."),
+                Flag("id", FlagType.UINT, "ID of one range."),
+                Flag("all", FlagType.BOOL, "Whether to recover all ranges that have no majority.", excludes=("id",)),
+                Flag("dry-run", FlagType.BOOL, "Whether to show the plan without changing anything."),
                 Flag(_CONFIRMATION, FlagType.BOOL, "Whether to skip the confirmation."),
                 _DETACH,
             ),
-            "Acknowledged writes may be lost. If the failed servers can return, start them instead.",
+            "Acknowledged writes may be lost. If the failed servers can return, start them instead. The main group must have a "
+            'leader: if it has lost its majority too, run "operator recover" first.',
         ),
     },
     examples=("range create -max-size=8GiB vault/", "range list", "range delete vault/"),

@@ -113,13 +113,15 @@ async def _set_draining(context: RequestContext, *, cancel: bool) -> Reply:
 
 
 @documented(
-    "Continues a range from a surviving replica after the loss of a majority. Writes may be lost.",
+    "Continues ranges, whose IDs are separated by commas, from a surviving replica after the loss of a majority. "
+    "Writes may be lost.",
     subpath="{id}",
     params=COMMON,
     reply=control.RecoverReply,
 )
 async def recover_range(context: RequestContext) -> Reply:
-    request = control.RecoverRequest(id=parse_uint(context.require_subpath("Missing range ID")), **context.request_fields())
+    ids = tuple(map(parse_uint, context.require_subpath("Missing range ID").split(",")))
+    request = control.RecoverRequest(ids=ids, **context.request_fields())
     return context.json_reply(await context.call(control.RANGE_RECOVER, request))
 
 

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Coroutine, Iterator
 from functools import cache
+from itertools import product
 from typing import Any
 
 import pytest
@@ -104,21 +105,40 @@ def test_each_key_has_one_owner_after_a_recovery_and_missing_keys_are_reported(l
         reports += bool(incomplete)
         for target, command in late:
             groups.run(groups.network.groups[target].propose(command))
-        assert all(len(groups.list_owners(key)) <= 1 for key in KEYS), kept
-        for move in groups.table.moves:
-            groups.run(drive_move(groups.lead(move.target), move))
-        assert not groups.table.moves, kept
-        for key in KEYS:
-            owner = Routes(groups.table).find_owner(key)
-            assert groups.list_owners(key) == [owner], kept
-            store = groups.network.groups[owner].store
-            row = store.kv.rows.get(key)
-            if row is None:
-                assert any(key in span for span in incomplete), kept
-            else:
-                assert row.modify_index <= store.index, kept
-        for group in groups.network.groups.values():
-            rows = group.store.kv.entries("")
-            assert all(group.state.ownership.owns(row.key) for row in rows), kept
-            assert group.id == MAIN or group.state.size == sum(map(entry_size, rows)), kept
+        check_owners(groups, incomplete, kept)
     assert reports
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+def test_each_key_has_one_owner_after_the_recovery_of_both_ranges_of_a_move(order: tuple[int, int]) -> None:
+    log = record_moves()
+    for end in range(len(log) + 1):
+        positions = ([position for position in range(end) if log[position][0] == lost] for lost in (1, 2))
+        for starts in product(*([*each, end] for each in positions)):
+            kept = [each for position, each in enumerate(log[:end]) if position < (end, *starts)[each[0]]]
+            groups = Groups(kept)
+            lost = [each for each in order if groups.table.find_range(each)]
+            incomplete = [span for each in lost for span in groups.run(reconcile(groups.lead(each), groups.table))]
+            if lost:
+                check_owners(groups, incomplete, kept)
+
+
+def check_owners(groups: Groups, incomplete: list[Span], kept: Log) -> None:
+    """Finish the moves, and check that each key has one owner, and its row unless it is in `incomplete`."""
+    assert all(len(groups.list_owners(key)) <= 1 for key in KEYS), kept
+    for move in groups.table.moves:
+        groups.run(drive_move(groups.lead(move.target), move))
+    assert not groups.table.moves, kept
+    for key in KEYS:
+        owner = Routes(groups.table).find_owner(key)
+        assert groups.list_owners(key) == [owner], kept
+        store = groups.network.groups[owner].store
+        row = store.kv.rows.get(key)
+        if row is None:
+            assert any(key in span for span in incomplete), kept
+        else:
+            assert row.modify_index <= store.index, kept
+    for group in groups.network.groups.values():
+        rows = group.store.kv.entries("")
+        assert all(group.state.ownership.owns(row.key) for row in rows), kept
+        assert group.id == MAIN or group.state.size == sum(map(entry_size, rows)), kept

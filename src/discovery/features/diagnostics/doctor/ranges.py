@@ -32,7 +32,8 @@ def _check_range(row: dict[str, Any]) -> Findings:
     name = f'Range {row["ID"]} ("{row["Start"]}")'
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
     if not row["Leader"]:
-        action = f'Start its servers: {servers}. Only if a majority will never return, see "discovery range recover -help".'
+        recover = 'run "discovery range recover -all", which may lose writes'
+        action = f"Start its servers: {servers}. Only if a majority will never return, {recover}."
         yield Finding(Level.ERROR, f"{name} has no leader, so its keys are unavailable.", action)
     elif not row["Healthy"]:
         action = "Read the logs of its servers. Replicas on a failed server are replaced after ranges.repair_after."

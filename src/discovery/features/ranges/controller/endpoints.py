@@ -58,12 +58,12 @@ class _Handlers:
 
     async def recover(self, request: control.RecoverRequest) -> control.RecoverReply:
         await self._reports.collect()
-        await self._controller.change_table(lambda survey: declarations.recover_range(survey, request.id))
-        survey = self._reports.get_survey()
-        row = survey.table.find_range(request.id)
-        name = survey.get_server(row.replicas[0].server).name if row else ""
-        self._log.warning("recovering range from one replica, writes may be lost", extra=fields(range=request.id, server=name))
-        return control.RecoverReply(server=name)
+        await self._controller.change_table(lambda survey: declarations.recover_ranges(survey, request.ids))
+        survey, ids = self._reports.get_survey(), set(request.ids)
+        names = {row.id: survey.get_server(row.replicas[0].server).name for row in survey.table.ranges if row.id in ids}
+        for range_id, name in names.items():
+            self._log.warning("recovering range from one replica, writes may be lost", extra=fields(range=range_id, server=name))
+        return control.RecoverReply(server=", ".join(sorted(set(names.values()))))
 
     async def list_all(self, _request: DCSpecificRequest) -> control.RangeList:
         return status.build_list(await self._get_survey())

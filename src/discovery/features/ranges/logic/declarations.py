@@ -1,18 +1,19 @@
 """Requests of operators as changes of the range table. Each function raises `InvalidRequest` or `NotFound` to refuse one."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ranges.schema import RangedPrefix, RangeTable
+from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.schema.spans import MAX_BOUNDARY_BYTES, is_too_long, key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 
-from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix, put_range
-from .survey import RangeView, ServerView, Survey, count_spare_voters
+from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix
+from .survey import RangeView, ServerView, Survey
 
 REPLICA_COUNTS: Final = (3, 5, 7)
 MAX_DEPTH: Final = 8
@@ -96,21 +97,33 @@ def find_server(survey: Survey, text: str) -> ServerView:
     return max(found, key=lambda server: server.is_up)
 
 
-def recover_range(survey: Survey, range_id: int) -> RangeTable:
-    """Return the table in which the reachable replica with the longest log is the only one of a range."""
-    row = survey.table.find_range(range_id)
-    if row is None:
-        raise NotFound(f'Unknown range {range_id}. "range list" shows the IDs.')
+def recover_ranges(survey: Survey, range_ids: Iterable[int]) -> RangeTable:
+    """Return the table in which the reachable replica with the longest log is the only one of each of these ranges."""
+    rows = {row.id: row for row in survey.table.ranges}
+    for range_id in set(range_ids):
+        if range_id not in rows:
+            raise NotFound(f'Unknown range {range_id}. "range list" shows the IDs.')
+        rows[range_id] = _recover_range(survey, rows[range_id])
+    return replace(survey.table, ranges=tuple(rows.values()))
+
+
+def _recover_range(survey: Survey, row: Range) -> Range:
     view = RangeView(survey, row)
-    if view.leader or (not row.recovery and count_spare_voters(view.members.values()) >= 0):
-        raise InvalidRequest(f"Range {range_id} has a majority of its replicas, and needs no recovery.")
-    survivor = view.find_longest_log()
-    if survivor is None or not survivor.last_index:
+    if view.leader or (not row.recovery and view.has_majority):
+        raise InvalidRequest(f"Range {row.id} has a majority of its replicas, and needs no recovery.")
+    if starting := view.list_starting():
+        name = survey.get_server(starting[0].server).name
         raise InvalidRequest(
-            f"No replica of range {range_id} with data can be reached. Start one of its servers, or restore a backup."
+            f"Server {name} runs, but has not opened its replica of range {row.id}, which may have the newest log. "
+            "Try again. If the log of that server shows that it cannot open the replica, stop the server."
         )
-    replicas = tuple(replace(each, leaving=False) for each in row.replicas if each.id == survivor.id)
-    return put_range(survey.table, replace(row, replicas=replicas, recovery=survivor.id))
+    survivor = view.find_survivor()
+    if survivor is None:
+        raise InvalidRequest(
+            f"No replica of range {row.id} with data can be reached. Start one of its servers. "
+            "Otherwise restore a backup, which loses all changes of the cluster since then."
+        )
+    return replace(row, replicas=(replace(survivor, leaving=False),), recovery=survivor.id)
 
 
 def _get_prefix(table: RangeTable, name: str) -> RangedPrefix:

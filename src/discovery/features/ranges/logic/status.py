@@ -1,7 +1,7 @@
 """State of the ranges as operators and autopilot see it."""
 
 from discovery.features.ranges.schema import RangedPrefix, RangeReplica, control
-from discovery.features.ranges.schema.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaStatus
+from discovery.features.ranges.schema.control import DrainReply, PrefixStatus, RangeList, RangeStatus, RecoveryPlan, ReplicaStatus
 from discovery.features.ranges.schema.spans import span_of
 
 from .actions import list_candidates
@@ -28,7 +28,8 @@ def explain_need(survey: Survey, server_id: str) -> str:
     for view in survey.list_ranges():
         if view.has_data and view.needs_server(server_id):
             name = survey.get_server(server_id).name
-            advice = f'"range drain {name}"' if view.leader else f'"range recover -id={view.row.id}" if its servers are lost'
+            recover = f'"range recover -id={view.row.id}" or "-all" if its servers are lost for good; that may lose writes'
+            advice = f'"range drain {name}"' if view.leader else recover
             return f'range {view.row.id} ("{view.row.prefix}") has no majority without server {name}: first run {advice}'
     return ""
 
@@ -73,6 +74,23 @@ def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
         state=_describe_state(survey, view),
         healthy=view.is_healthy,
         failure_tolerance=view.failure_tolerance,
+        recovery=_plan_recovery(survey, view),
+    )
+
+
+def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
+    """Return None if the range needs no operator: it has a majority, has no keys, or its recovery is in progress."""
+    if view.has_majority or not view.has_data:
+        return None
+    survivor, starting = view.find_survivor(), view.list_starting()
+    if view.row.recovery and (survivor or starting):
+        return None
+    reporting = {each.id for each in view.reports}
+    lost = (each for each in view.row.replicas if each.id not in reporting and each not in starting)
+    return RecoveryPlan(
+        survivor=survey.get_server(survivor.server).name if survivor else "",
+        lost=sorted(survey.get_server(each.server).name for each in lost),
+        starting=sorted(survey.get_server(each.server).name for each in starting),
     )
 
 

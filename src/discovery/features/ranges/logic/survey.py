@@ -171,6 +171,22 @@ class RangeView:
     def must_go(self, replica: RangeReplica) -> bool:
         return self.is_lost(replica) or replica.id in self._survey.overdue or self._survey.is_vacated(replica.server)
 
+    @property
+    def has_majority(self) -> bool:
+        """Whether it has a leader, or enough voters with their data run to elect one. Outdated ones vote too."""
+        voters = {each.id for each in self.members.values() if each.voter}
+        return self.leader is not None or 2 * sum(each.id in voters for each in self.reports) > len(voters)
+
+    def find_survivor(self) -> RangeReplica | None:
+        """Return the reachable replica with the newest log. None: no such replica has an entry."""
+        report = self.find_longest_log()
+        return next((each for each in self.row.replicas if report and report.last_index and each.id == report.id), None)
+
+    def list_starting(self) -> list[RangeReplica]:
+        """Return the replicas that a running server has not opened yet. They may have the newest log, or complete a majority."""
+        silent = (each for each in self.row.replicas if each.started and each.id not in self._survey.reports)
+        return [each for each in silent if self._survey.get_server(each.server).is_up and not self.is_lost(each)]
+
     def needs_server(self, server_id: str) -> bool:
         """Return whether the healthy voters on the other servers are no majority."""
         own = {each.id for each in self.row.replicas if each.server == server_id and self.is_voter(each)}

@@ -71,11 +71,13 @@ class DrainReply(Record, frozen=True, kw_only=True):
 
 
 class RecoverRequest(Request, frozen=True, kw_only=True):
-    id: int = 0
+    """Request to recover all ranges with these IDs. If one of them must not be recovered, none is."""
+
+    ids: tuple[int, ...] = ()
 
 
 class RecoverReply(Record, frozen=True, kw_only=True):
-    """Name of the server from whose replica the range continues."""
+    """Name of the server from whose replica the range continues. For several ranges, their servers, separated by commas."""
 
     server: str = always(str)
 
@@ -107,11 +109,24 @@ class ReplicaStatus(Record, frozen=True, kw_only=True):
     healthy: bool = always(bool)
 
 
+class RecoveryPlan(Record, frozen=True, kw_only=True):
+    """What a recovery would do with a range that has no majority. All values are names of servers.
+
+    `survivor` has the newest log that can be reached; it is empty if there is none. The replicas on `lost` would be given up.
+    Those on `starting` are not open yet, and a recovery waits for them.
+    """
+
+    survivor: str = always(str)
+    lost: list[str] = always(new_list)
+    starting: list[str] = always(new_list)
+
+
 class RangeStatus(Record, frozen=True, kw_only=True):
     """Range. An empty `end` is the end of the prefix. `size` is in bytes, and `write_rate` per second.
 
     These two and `keys` are null while no reachable replica has applied its log, which needs a leader after a restart.
     `leader` is the name of a server, or empty. `healthy`: the range has a leader, and all its voters follow it.
+    Only a range without a majority has `recovery`.
     """
 
     id: int = always(int)
@@ -126,6 +141,7 @@ class RangeStatus(Record, frozen=True, kw_only=True):
     state: str = always(str)
     healthy: bool = always(bool)
     failure_tolerance: int = always(int)
+    recovery: RecoveryPlan | None = None
 
 
 class RangeList(Record, frozen=True, kw_only=True):
