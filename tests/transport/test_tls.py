@@ -3,6 +3,8 @@
 import asyncio
 import gzip
 import logging
+import os
+import shutil
 import socket
 import ssl
 import threading
@@ -320,7 +322,7 @@ async def test_reloaded_certificate_applies_to_new_connections(certificates: Cer
         with pytest.raises(NoReply):
             await call_server(address, certificates.tls(None, verify_outgoing=True))
         cert_file, key_file = certificates.server
-        tls.reload(TlsOptions(ca_file=certificates.authority.file, cert_file=cert_file, key_file=key_file))
+        tls.replace(read_contexts(TlsOptions(ca_file=certificates.authority.file, cert_file=cert_file, key_file=key_file)))
         assert await call_server(address, certificates.tls(None, verify_outgoing=True))
 
 
@@ -328,8 +330,35 @@ async def test_failed_reload_keeps_old_certificate(certificates: Certificates) -
     tls = certificates.tls(certificates.server)
     async with start_tls_server(tls) as address:
         with pytest.raises(InvalidTls):
-            tls.reload(TlsOptions(ca_file="missing.pem", verify_outgoing=True))
+            tls.replace(read_contexts(TlsOptions(ca_file="missing.pem", verify_outgoing=True)))
         assert await call_server(address, certificates.tls(None, verify_outgoing=True))
+
+
+@pytest.mark.parametrize("layout", ["ca_file", "ca_path", "key in cert_file"])
+@pytest.mark.parametrize("has_memory_files", [True, False])
+async def test_child_process_needs_none_of_the_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str, has_memory_files: bool
+) -> None:
+    if not has_memory_files:
+        monkeypatch.delattr(os, "memfd_create")
+    (folder := tmp_path / "authorities").mkdir()
+    first, second = Authority(folder, "first"), Authority(folder, "second")
+    cert_file, key_file = first.issue("server", SERVER)
+    client_pair = (second if layout == "ca_path" else first).issue("client")
+    client = Tls(TlsOptions(ca_file=first.file, cert_file=client_pair[0], key_file=client_pair[1], verify_outgoing=True))
+    if layout == "key in cert_file":
+        Path(cert_file).write_text(Path(cert_file).read_text() + Path(key_file).read_text())
+        key_file = ""
+    authorities: dict[str, Any] = {"ca_path": str(folder)} if layout == "ca_path" else {"ca_file": first.file}
+    options = TlsOptions(**authorities, cert_file=cert_file, key_file=key_file, verify_incoming=True, has_raft_peers=True)
+    portable = Tls(options).portable
+    shutil.rmtree(folder)
+    child = Tls(portable.create_contexts())
+    assert child.options == options
+    async with start_tls_server(child) as address:
+        assert await call_server(address, client)
+        with pytest.raises(NoReply):
+            await call_server(address, None)
 
 
 @pytest.mark.parametrize(

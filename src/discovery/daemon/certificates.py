@@ -128,8 +128,8 @@ class Certificates:
         if sql is None:
             return None
         if issued is None or not sql.options.awaits_certificate:
-            return PortableTls(sql.options)
-        return PortableTls(sql.options, issued.certificate, issued.key)
+            return PortableTls(sql.options, sql.files)
+        return PortableTls(sql.options, sql.files, issued.certificate, issued.key)
 
     def _get_incoming(self, interface: TlsContexts) -> ssl.SSLContext | None:
         return None if interface.options.awaits_certificate and self._issued is None else interface.incoming

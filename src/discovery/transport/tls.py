@@ -15,6 +15,7 @@ Source: Consul documentation, agent encryption with TLS.
 """
 
 import ssl
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +31,7 @@ from .tls_handshake import (
     is_from_added_authority,
     list_authorities,
     load_issued_certificate,
+    provide_file,
 )
 
 _VERSIONS: Final = {
@@ -92,18 +94,31 @@ class TlsContexts(msgspec.Struct, frozen=True):
     outgoing: ssl.SSLContext | None
     incoming_uncertified: ssl.SSLContext | None = None
     """Context for clients that request their first certificate. It does not require one."""
+    files: dict[str, bytes] = {}
+    """Content of the files at that time, by the field of `options`. That of `ca_path` is under `ca_file`."""
 
 
 class PortableTls(msgspec.Struct, frozen=True):
-    """TLS settings of a listener in a child process. `certificate` and `key` are from `auto_encrypt`, in PEM, or empty."""
+    """TLS settings for a child process. `certificate` and `key` are from `auto_encrypt`, in PEM, or empty.
+
+    A child uses the `files` of its agent's `TlsContexts`. Those on the disk may have become unusable since the agent read them.
+    """
 
     options: TlsOptions
+    files: dict[str, bytes] = {}
     certificate: str = ""
     key: str = ""
 
+    def create_contexts(self) -> TlsContexts:
+        """Return the contexts that the agent has created from the files. Raises `InvalidTls`."""
+        with ExitStack() as stack:
+            paths = {option: stack.enter_context(provide_file(content)) for option, content in self.files.items()}
+            contexts = read_contexts(msgspec.structs.replace(self.options, **paths))
+        return msgspec.structs.replace(contexts, options=self.options)
+
     def create_context(self) -> ssl.SSLContext | None:
         """Return the context for incoming connections, or None without a certificate. Raises `InvalidTls`."""
-        context = read_contexts(self.options).incoming
+        context = self.create_contexts().incoming
         if context is None or not self.options.awaits_certificate:
             return context
         if not self.certificate:
@@ -119,6 +134,7 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
     if not _uses_tls(options):
         # OpenSSL takes several milliseconds to create its first context.
         return TlsContexts(options, None, None)
+    files = _read_files(options)
     incoming, outgoing = _create_context(ssl.PROTOCOL_TLS_SERVER, options), None
     if options.alpn_protocols:
         incoming.set_alpn_protocols(options.alpn_protocols)
@@ -135,7 +151,21 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         incoming if options.cert_file or options.awaits_certificate else None,
         outgoing,
         _create_context(ssl.PROTOCOL_TLS_SERVER, options) if options.issues_certificates else None,
+        files,
     )
+
+
+def _read_files(options: TlsOptions) -> dict[str, bytes]:
+    """Return `TlsContexts.files`. If a file changes before OpenSSL reads it, the agent notices that and reads all again."""
+    paths = {option: [Path(path)] for option in ("ca_file", "cert_file", "key_file") if (path := getattr(options, option))}
+    if options.ca_path and not options.ca_file:
+        paths["ca_file"] = list_certificate_files(Path(options.ca_path))
+    files = {}
+    for option, parts in paths.items():
+        # OpenSSL reports the same error, with the setting.
+        with suppress(OSError):
+            files[option] = b"\n".join(part.read_bytes() for part in parts)
+    return files
 
 
 def _uses_tls(options: TlsOptions) -> bool:
@@ -150,8 +180,6 @@ class Tls:
 
     def __init__(self, source: TlsOptions | TlsContexts) -> None:
         """Raise `InvalidTls` if the options contradict each other or a file cannot be used."""
-        self.version = 0
-        """Number that rises with each `replace`, so that child processes can read the files again."""
         self.trusted = ""
         """Authorities in PEM that incoming connections may have besides those in the files."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
@@ -169,14 +197,10 @@ class Tls:
         oldest = runtime.monotonic() - _FAILURE_SECONDS
         return {host: failure.describe(host) for host, (failed_at, failure) in self._failures.items() if failed_at > oldest}
 
-    def reload(self, options: TlsOptions) -> None:
-        """Read the files again. Raises `InvalidTls` and keeps the previous contexts."""
-        self.replace(read_contexts(options))
-
     def replace(self, contexts: TlsContexts) -> None:
         """Use `contexts` for all later connections."""
         self._options = contexts.options
-        self.version += 1
+        self.portable = PortableTls(contexts.options, contexts.files)
         self.incoming: AlertingContext | None = contexts.incoming
         self.outgoing: ssl.SSLContext | None = contexts.outgoing
         self.incoming_uncertified: ssl.SSLContext | None = contexts.incoming_uncertified

@@ -12,7 +12,7 @@ import socket
 import ssl
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -207,20 +207,19 @@ async def connect_tls(sock: socket.socket, protocol: asyncio.BaseProtocol, conte
 
 def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Use a certificate that a server has issued. The key is only in memory, if the system allows it."""
-    text = f"{certificate}\n{key}".encode()
-    if hasattr(os, "memfd_create") and Path("/proc/self/fd").exists():
-        descriptor = os.memfd_create("certificate")
-        try:
-            os.write(descriptor, text)
-            context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-        finally:
-            os.close(descriptor)
-        return
-    # OpenSSL reads only files. This one can be read by the present user only, and exists for a moment.
-    with tempfile.NamedTemporaryFile() as file:
-        file.write(text)
+    with provide_file(f"{certificate}\n{key}".encode()) as path:
+        context.load_cert_chain(path)
+
+
+@contextlib.contextmanager
+def provide_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a file with this content, because OpenSSL reads only files. It is in memory, if the system allows it."""
+    has_memory_files = hasattr(os, "memfd_create") and Path("/proc/self/fd").exists()
+    # A temporary file can be read by the present user only, and exists for a moment.
+    with open(os.memfd_create("certificate"), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
+        file.write(content)
         file.flush()
-        context.load_cert_chain(file.name)
+        yield f"/proc/self/fd/{file.fileno()}" if has_memory_files else file.name
 
 
 def describe_tls_error(error: ssl.SSLError, *, verified_by: str, expected_name: str = "") -> TlsFailure:

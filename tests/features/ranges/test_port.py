@@ -32,7 +32,7 @@ from discovery.server.replication.disk_space import SpaceReserve
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BATCH, BatchRequest
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
-from discovery.transport.tls import TlsOptions
+from discovery.transport.tls import PortableTls, TlsOptions
 from discovery.wire import go_msgpack
 from tests.server.rig import NO_SNAPSHOTS, PORT, RAFT, TIMEOUT, unused_host, wait_until
 
@@ -57,7 +57,7 @@ class Process:
         settings = Settings(
             datacenter="dc1", bind_address=self.own_host, directory=str(folder), raft=RAFT, snapshots=NO_SNAPSHOTS,
             space_reserve=SpaceReserve(), hold_time=TIMEOUT, default_query_time=300.0, max_query_time=600.0, limits=Limits(),
-            access=AccessOptions(), certificates=Certificates(TlsOptions(), 0, ""), cluster_id=CLUSTER_ID,
+            access=AccessOptions(), certificates=Certificates(PortableTls(TlsOptions()), ""), cluster_id=CLUSTER_ID,
         )  # fmt: skip
         Directories(folder).create(RANGE, REPLICA.id)
         self.host = ReplicaHost(Mock(), settings, _install)

@@ -81,7 +81,7 @@ class ReplicaHost:
         """Running replicas, by the ids of their ranges."""
         self._damaged: set[int] = set()
         self._link = ServerLink(channel)
-        self._tls = Tls(settings.certificates.options)
+        self._tls = Tls(settings.certificates.tls.create_contexts())
         self._tls.trust(settings.certificates.trusted)
         self.dialer = Dialer(self._tls, bind_address=settings.bind_address, choose_cluster_id=lambda _: self.settings.cluster_id)
         self.groups = GroupClient(
@@ -173,7 +173,7 @@ class ReplicaHost:
         if settings.certificates != previous.certificates:
             self._tls.trust(settings.certificates.trusted)
             try:
-                self._tls.reload(settings.certificates.options)
+                self._tls.replace(settings.certificates.tls.create_contexts())
             except InvalidTls as error:
                 _log.error("range process keeps its certificates; correct the files and reload", extra=fields(error=error))
 

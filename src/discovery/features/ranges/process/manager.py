@@ -27,7 +27,7 @@ from discovery.storage.errors import StorageError
 from discovery.tasks import keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.tls import TlsOptions
+from discovery.transport.tls import PortableTls, TlsOptions
 
 from ..schema import RangeReplica, RangeTable
 from ..state import State
@@ -226,7 +226,7 @@ class ProcessManager:
             max_query_time=options.max_query_time,
             limits=self._agent_options.limits,
             access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
-            certificates=Certificates(tls.options, tls.version, tls.trusted) if tls else Certificates(TlsOptions(), 0, ""),
+            certificates=Certificates(tls.portable, tls.trusted) if tls else Certificates(PortableTls(TlsOptions()), ""),
             key_readers=tuple(feature.package for feature in self._server.store.schema.features if feature.key_reads),
             restriction=self._server.find_restriction(),
             cluster_id=self._server.get_presented_id(),

@@ -7,16 +7,15 @@ from discovery.model.identifiers import Address
 from discovery.server.access.port import Restriction
 from discovery.server.options import GroupOptions
 from discovery.telemetry.instruments import Window
-from discovery.transport.tls import TlsOptions
+from discovery.transport.tls import PortableTls
 
 from ..schema import RangeTable
 
 
 class Certificates(msgspec.Struct, frozen=True):
-    """TLS settings of the server port. The process reads the files again when `version` changes. See `transport.tls.Tls`."""
+    """TLS settings of the server port. See `transport.tls.Tls`."""
 
-    options: TlsOptions
-    version: int
+    tls: PortableTls
     trusted: str
 
 

@@ -127,7 +127,7 @@ class Server:
         try:
             self._tls = settings.tls.create_context()
         except InvalidTls as error:
-            # The files have changed since the agent read them. It sends the settings again when they are usable.
+            # The files have changed while the agent read them. It sends the settings again when they are usable.
             _log.error("certificates of the SQL port cannot be used, correct the files", extra=fields(error=error))
 
     def _revoke(self, message: Revoked) -> None:
