@@ -25,6 +25,10 @@ _OUTAGE_SECONDS: Final = 60.0
 """Time for which a waiting command tolerates failed requests, as during an election."""
 _CONFIRMATION: Final = "yes"
 _UNKNOWN: Final = "unknown"
+_ROLLBACK_NOTICE: Final = (
+    "This is the first range of the cluster. The servers can no longer be rolled back to a release without ranges, not even "
+    'after "range delete". Going back needs a backup from before this command (docs/upgrading.md).'
+)
 _NUMBERS: Final = {"replicas": "Replicas", "depth": "Depth"}
 _SIZES: Final = {"max-size": "MaxSize", "split-size": "SplitSize"}
 """Fields of the settings of a prefix, by their flags."""
@@ -97,7 +101,11 @@ def _create(args: Arguments) -> None:
         return "" if found.state == READY else _describe_ranges(status, prefix)
 
     with error_context("Error creating range"):
-        client.post(f"{_PATH}/prefix/{prefix}", _read_settings(args))
+        settings = _read_settings(args)
+        is_first = not _read_list(client).prevents_rollback
+        client.post(f"{_PATH}/prefix/{prefix}", settings)
+    if is_first:
+        print(_ROLLBACK_NOTICE, file=sys.stderr, flush=True)
     is_done = _wait(args, "Moving keys into the range", describe_rest)
     text = f'The keys under "{prefix}" {"are in" if is_done else "are moving into"} a range'
     print_result(args, text, {"Prefix": prefix, "Done": is_done})

@@ -14,6 +14,7 @@ def build_list(survey: Survey) -> RangeList:
         prefixes=[_build_prefix(survey, prefix) for prefix in survey.table.prefixes],
         ranges=sorted(ranges, key=lambda each: (each.start, each.id)),
         draining=sorted(survey.get_server(each).name for each in survey.table.draining),
+        prevents_rollback=bool(survey.table.index),
     )
 
 

@@ -145,11 +145,15 @@ class RangeStatus(Record, frozen=True, kw_only=True):
 
 
 class RangeList(Record, frozen=True, kw_only=True):
-    """All ranged prefixes and ranges, in key order. `draining` has the names of servers."""
+    """All ranged prefixes and ranges, in key order. `draining` has the names of servers.
+
+    `prevents_rollback`: the cluster has or had a ranged prefix, so a release without ranges cannot read its data.
+    """
 
     prefixes: list[PrefixStatus] = always(new_list)
     ranges: list[RangeStatus] = always(new_list)
     draining: list[str] = always(new_list)
+    prevents_rollback: bool = always(bool)
 
 
 # --- Reports ---
