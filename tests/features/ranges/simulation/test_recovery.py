@@ -117,9 +117,9 @@ def test_each_key_has_one_owner_after_the_recovery_of_both_ranges_of_a_move(orde
         for starts in product(*([*each, end] for each in positions)):
             kept = [each for position, each in enumerate(log[:end]) if position < (end, *starts)[each[0]]]
             groups = Groups(kept)
-            lost = [each for each in order if groups.table.find_range(each)]
-            incomplete = [span for each in lost for span in groups.run(reconcile(groups.lead(each), groups.table))]
-            if lost:
+            # A range that the table does not have is not recovered: its replicas stop.
+            if all(map(groups.table.find_range, order)):
+                incomplete = [span for each in order for span in groups.run(reconcile(groups.lead(each), groups.table))]
                 check_owners(groups, incomplete, kept)
 
 
