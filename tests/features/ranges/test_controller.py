@@ -132,7 +132,8 @@ def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
 
         def is_spread(ranges: list[Any]) -> bool:
             leaders = Counter(each["Leader"] for each in ranges)
-            is_split = ranges[-1]["Start"] == "t/z/" and all(each["Size"] <= 64 << 10 for each in ranges)
+            sizes = [each["Size"] for each in ranges]
+            is_split = ranges[-1]["Start"] == "t/z/" and None not in sizes and max(sizes) <= 64 << 10
             return is_split and len(ranges) >= 4 and len(leaders) == 3
 
         wait_for_ranges(is_spread, "small ranges with leaders on all servers")
