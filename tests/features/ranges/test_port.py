@@ -29,6 +29,8 @@ from discovery.model.records import DirEntry
 from discovery.model.sections import Limits, RequestLimits
 from discovery.server.access.port import Restriction
 from discovery.server.replication.disk_space import SpaceReserve
+from discovery.storage.errors import StorageError
+from discovery.storage.log import LogStore
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BATCH, BatchRequest
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
@@ -143,3 +145,12 @@ async def test_limits_count_calls_and_batches_but_no_probes(process: Process) ->
     with pytest.raises(RpcError, match="rate limit"):
         await process.call(process.client, methods.KVS_GET, read)
     assert await process.call(process.client, PROBE, r.QueryOptions())
+
+
+async def test_failed_write_of_a_replica_announces_no_stop_of_the_server(
+    process: Process, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(LogStore, "append", Mock(side_effect=StorageError("input/output error")))
+    with pytest.raises(RpcError):
+        await process.call(process.client, methods.KVS_APPLY, write("v/a"))
+    assert "failed to write the Raft log, this replica stops" in caplog.text

@@ -126,6 +126,8 @@ class Hooks(msgspec.Struct):
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None
     failed: Callable[[BaseException], None] = lambda error: None
     """The disk failed, or there was an internal error, and this server cannot continue."""
+    failure_effect: str = "the server stops"
+    """What `failed` causes, for the log."""
 
 
 class _PendingChange(msgspec.Struct):
@@ -829,7 +831,7 @@ class Replica:
             entries = await asyncio.to_thread(self._log_store.read, read.low, read.high, READ_BYTES)
             self._raft.finish_log_read(read, entries)
         except StorageError as error:
-            self._on_disk_failure(error, "failed to read the Raft log, the server stops")
+            self._on_disk_failure(error, "failed to read the Raft log")
         except Exception as error:
             self.fail(error)
         self._schedule()
@@ -1106,13 +1108,13 @@ class Replica:
         """Stop after an unexpected exception: the state may be half applied, and must be neither served nor replicated."""
         if not self._stopped:
             text = str(error) or type(error).__name__
-            self._log.critical("internal error, the server stops", extra=fields(error=text), exc_info=error)
+            self._log.critical(f"internal error, {self.hooks.failure_effect}", extra=fields(error=text), exc_info=error)
             self._halt(OutcomeUnknown("the server failed"))
             self.hooks.failed(error)
 
-    def _on_disk_failure(self, error: BaseException, text: str = "failed to write the Raft log, the server stops") -> None:
+    def _on_disk_failure(self, error: BaseException, text: str = "failed to write the Raft log") -> None:
         if not self._stopped:
-            self._log.critical(text, extra=fields(error=error))
+            self._log.critical(f"{text}, {self.hooks.failure_effect}", extra=fields(error=error))
             self._halt(OutcomeUnknown("the server's disk failed"))
             self.hooks.failed(error)
 

@@ -171,6 +171,7 @@ class RunningReplica:
         )
         self.raft_node, self.execute, self.execute_batch = parts.raft_node, parts.execute, parts.execute_batch
         replica = self._replica = parts.replica
+        replica.hooks.failure_effect = "this replica stops"
         self._duties = LeaderTasks(replica=replica, store=store, metrics=metrics, log=log)
         group = self.group = RangeGroup(
             replica=replica,
