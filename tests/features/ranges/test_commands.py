@@ -2,11 +2,14 @@
 
 import json
 import socket
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from tests.cli.programs import FakeAgent
 from tests.cluster.agents import Agent, run_agent, until
 from tests.features.sql.agents import SQL_PORT
 
@@ -85,3 +88,25 @@ def test_mistakes_are_refused_with_advice(tmp_path: Path) -> None:
             with pytest.raises(AssertionError, match=error):
                 run_command(agent, "range", *arguments.split())
         assert read_findings(agent) == {}
+
+
+@pytest.fixture
+def fake_agent() -> Iterator[FakeAgent]:
+    with closing(FakeAgent("127.0.0.1")) as agent:
+        yield agent
+
+
+def test_recovery_of_all_ranges_names_those_without_a_survivor(fake_agent: FakeAgent) -> None:
+    ranges = [
+        {"ID": 1, "Start": "a/", "Recovery": {"Survivor": "s1", "Lost": ["s2", "s3"]}},
+        {"ID": 2, "Start": "b/", "Recovery": {"Survivor": "", "Lost": ["s2", "s3", "s4"]}},
+        {"ID": 3, "Start": "c/", "Leader": "s1"},
+        {"ID": 4, "Start": "d/", "Recovery": {"Survivor": "s5", "Lost": ["s3", "s4"]}},
+    ]
+    fake_agent.set_response("GET /v1/operator/range/list", {"Ranges": ranges})
+    fake_agent.set_response("POST /v1/operator/range/recover/1,4", {"Server": "s1, s5"})
+    assert "-yes is required" in fake_agent.run("range", "recover", "-all", "-format=json").err
+    code, out, err = fake_agent.run("range", "recover", "-all", "-yes", "-detach", "-format=json")
+    assert (code, json.loads(out)["Server"], [row["ID"] for row in json.loads(out)["Ranges"]]) == (1, "s1, s5", [1, 2, 4])
+    assert "stay unavailable: 2. " in err
+    assert "loses all changes" in err

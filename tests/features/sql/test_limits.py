@@ -142,6 +142,18 @@ def test_renewed_certificate_is_used_without_a_reload(limited: SqlAgent) -> None
         assert connection.execute("SELECT 1").fetchall() == [(1,)]
 
 
+def test_process_that_starts_with_an_unusable_key_has_the_certificate_of_its_agent(limited: SqlAgent) -> None:
+    assert can_connect(limited)
+    key_file = limited.data_dir.parent / "limited.key"
+    key, started = key_file.read_bytes(), limited.list_sql_processes()
+    key_file.write_text("not a key")
+    try:
+        psutil.Process(started[-1]).kill()
+        until(lambda: limited.list_sql_processes() != started and can_connect(limited), "a connection to the next process")
+    finally:
+        key_file.write_bytes(key)
+
+
 def test_connections_above_the_limit_are_refused(limited: SqlAgent) -> None:
     with limited.connect(), configured(limited, "sql { max_connections = 1 }"), RawClient(limited) as client:
         assert find_state(client.log_in(limited.token)) == "53300"
