@@ -347,7 +347,7 @@ async def test_child_process_needs_none_of_the_files(
     client_pair = (second if layout == "ca_path" else first).issue("client")
     client = Tls(TlsOptions(ca_file=first.file, cert_file=client_pair[0], key_file=client_pair[1], verify_outgoing=True))
     if layout == "key in cert_file":
-        Path(cert_file).write_text(Path(cert_file).read_text() + Path(key_file).read_text())
+        Path(cert_file).write_text(Path(cert_file).read_text() + Path(key_file).read_text())  # noqa: ASYNC240
         key_file = ""
     authorities: dict[str, Any] = {"ca_path": str(folder)} if layout == "ca_path" else {"ca_file": first.file}
     options = TlsOptions(**authorities, cert_file=cert_file, key_file=key_file, verify_incoming=True, has_raft_peers=True)

@@ -111,7 +111,10 @@ def test_two_commands_recover_the_main_group_and_all_ranges(tmp_path: Path) -> N
         for line in run_range(survivor, "list").out.splitlines()[1:]:
             assert line.split()[3:] == ["unknown", "unknown", "-", "unknown", "-", "s1(a)", "s2", "s3", "no", "leader"]
         assert "discovery range recover -all" in result.out
-        refused, planned = run_range(survivor, "recover", "-all", stdin="no\n"), run_range(survivor, "recover", "-all", "-dry-run")
+        refused, planned = (
+            run_range(survivor, "recover", "-all", stdin="no\n"),
+            run_range(survivor, "recover", "-all", "-dry-run"),
+        )
         assert (refused.code, planned.code) == (1, 0)
         assert [line.split()[1:] for line in planned.out.splitlines()[1:4]] == [
             [prefix, "(end)", "no", "leader", "s1", "s2", "s3"] for prefix in prefixes
