@@ -16,6 +16,8 @@ HEALING_SECONDS: Final = 180.0
 """Time for gossip and autopilot after the last fault. Gossip tries one failed member every 30 s."""
 FAILOVER_SECONDS: Final = 60.0
 """Time after which the failure of a request counts as lasting."""
+FULL_SYNC_SECONDS: Final = 150.0
+"""Time after a restore in which the catalog may still be that of the backup: up to 120 s between full syncs, and a retry."""
 _ALIVE: Final = 1
 _STATE_PATHS: Final = ("kv/?recurse&", "catalog/nodes?", "health/state/any?", "session/list?", "acl/tokens?", "acl/policies?")
 
@@ -24,6 +26,8 @@ class Operators(Part):
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
         self._backups: list[tuple[bytes, list[object]]] = []
+        self._synced_at = 0.0
+        """Time by which all agents have repaired the catalog after the last restore."""
 
     # --- Servers -----------------------------------------------------------------------------------------------------
 
@@ -99,7 +103,7 @@ class Operators(Part):
         assert response.status == 200 or fleet.has_had_outage, f"restore through {machine}: {response}"
         if response.status == REFUSED:
             return False
-        fleet.has_had_outage = True
+        fleet.has_had_outage, self._synced_at = True, fleet.now() + FULL_SYNC_SECONDS
         for part, state in zip(fleet.parts, states, strict=True):
             part.on_restore(state, called, response.status == 200)
         if response.status != 200:
@@ -117,7 +121,7 @@ class Operators(Part):
             return False
         for machine in fleet.list_sound():
             for part in fleet.parts:
-                fleet.retry(partial(part.check_available, machine), FAILOVER_SECONDS)
+                fleet.retry(partial(part.check_available, machine), max(FAILOVER_SECONDS, self._synced_at - fleet.now()))
         return True
 
     @operation(2)
@@ -151,7 +155,7 @@ class Operators(Part):
                     part.check_converged()
                 break
             except AssertionError:
-                if not fleet.has_had_outage or quiet_seconds >= RECOVERY_SECONDS:
+                if not fleet.has_had_outage or (quiet_seconds >= RECOVERY_SECONDS and fleet.now() >= self._synced_at):
                     raise
         for part in fleet.parts:
             part.check_history()
