@@ -114,9 +114,8 @@ def test_digests_do_not_depend_on_the_history_of_a_server(log: list[tuple[Any, b
         assert digests_of(leader) == digests_of(restarted)
 
 
-@pytest.mark.parametrize("log", [SHARED_MAP, RENAMED_NODE], ids=["shared map", "renamed node"])
-def test_examples_have_snapshots_that_differ(log: list[c.Command]) -> None:
-    assert encode_snapshot(apply(log)) != encode_snapshot(reload(apply(log)))
+def test_example_has_snapshots_that_differ() -> None:
+    assert encode_snapshot(apply(SHARED_MAP)) != encode_snapshot(reload(apply(SHARED_MAP)))
 
 
 def test_digests_ignore_what_the_previous_release_has_dropped() -> None:

@@ -488,7 +488,7 @@ def _intern_check(check: HealthCheck, node: str, service: NodeService | None) ->
     tags = check.service_tags
     return replace(
         check,
-        node=node,
+        node=node if node == check.node else check.node,
         status=intern(check.status),
         type=intern(check.type),
         service_id=service.id if service is not None and service.id == check.service_id else check.service_id,

@@ -5,7 +5,6 @@ Their snapshots do not always have equal bytes. So the digest leaves out what ma
 
 - The order of the entries of maps. Instances with equal metadata share one map, and their history decides which.
 - Disposable sections, and the fields `Interval` and `Timeout` of checks. Release 0.2.0 has dropped them.
-- The letter case of the node name in a check. A snapshot gives a check the present name of its node.
 - Topics and tombstones. They are no data, and only give reads their index.
 """
 
@@ -18,7 +17,6 @@ from msgspec.structs import replace
 
 from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.feature import Schema
-from discovery.model.identifiers import fold
 
 from .snapshot import Snapshot, divide_rows
 
@@ -38,7 +36,7 @@ def compute_digests(schema: Schema, snapshot: Snapshot, secret: bytes) -> Genera
             continue
         for rows in divide_rows(snapshot.rows(name)):
             if name == "checks":
-                rows = [replace(check, node=fold(check.node), interval="", timeout="") for check in rows]
+                rows = [replace(check, interval="", timeout="") for check in rows]
             hashes.setdefault(name, sha256(secret)).update(_encode(rows))
             yield
     return {name: each.hexdigest() for name, each in hashes.items()}
