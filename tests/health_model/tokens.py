@@ -92,6 +92,12 @@ class Tokens(Part):
 
         self.fleet.run(probe_all())
 
+    def check_available(self, machine: Machine) -> None:
+        """Check that a new token works in every group."""
+        created = self.fleet.call(machine, "PUT", "/v1/acl/token", {"Policies": [{"Name": "global-management"}]})
+        self.fleet.sleep(_REVOCATION_SECONDS)
+        self._check(_Token(created["SecretID"], created["AccessorID"], ""), [machine])
+
     def describe_state(self, machine: Machine) -> dict[str, bool | None]:
         return {token.secret: token.is_valid for token in self._tokens}
 
