@@ -14,12 +14,13 @@ from hypothesis import strategies as st
 
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import Entry, EntryKind, HardState
+from discovery.storage.checkpoints import checkpoint
 from discovery.storage.errors import CorruptLog, DataDirectoryOwnerMismatch
 from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.replacement import repair_alone
 from discovery.storage.salvage import Remains, SalvagedLog, salvage
 from discovery.storage.snapshots import SnapshotStore
-from tests.storage.rig import SERVER, damage_file, entry, flip_bit, flip_in, list_raft_files, meta, open_log
+from tests.storage.rig import SERVER, cut, damage_file, entry, flip_bit, flip_in, list_raft_files, meta, open_log
 
 OWNER = ServerId(SERVER)
 VOTE = HardState(4, "last")
@@ -123,16 +124,44 @@ def test_damaged_server_has_all_its_data_or_knows_of_the_loss(images: Images, da
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("bit", range(8))
 @pytest.mark.parametrize("name", ["stopped/raft.db", "killed/raft.db-wal"])
-def test_no_bit_of_the_page_structure_hides_a_loss(images: Images, name: str) -> None:
+def test_no_bit_of_the_page_structure_hides_a_loss(images: Images, name: str, bit: int) -> None:
     original = images.stopped.parent / name
     outcomes = set()
     for position in list_structure(original):
-        for bit in range(8):
-            with copy_of(original.parent) as directory:
-                flip_bit(directory / original.name, position % original.stat().st_size, bit)
-                outcomes.add(start(directory))
+        with copy_of(original.parent) as directory:
+            flip_bit(directory / original.name, position % original.stat().st_size, bit)
+            outcomes.add(start(directory))
     assert outcomes >= {"repaired", "lost"}
+
+
+@pytest.mark.parametrize("size", [512, PAGE])
+@pytest.mark.parametrize("name", ["stopped/raft.db", "killed/raft.db-wal"])
+def test_no_erased_sector_hides_a_loss(images: Images, name: str, size: int) -> None:
+    """A sector can have both the number of a frame and the start of its page, so that nothing shows which page is outdated."""
+    original = images.stopped.parent / name
+    content = original.read_bytes()
+    for position in sorted({each - each % size for each in list_structure(original) if each >= 0}):
+        with copy_of(original.parent) as directory:
+            (directory / original.name).write_bytes(content[:position] + bytes(size) + content[position + size :])
+            start(directory)
+
+
+def test_cut_after_a_checkpoint_brings_back_no_earlier_vote(images: Images) -> None:
+    """The database has the last entries, but the rest of the write-ahead log hides its state row."""
+    with copy_of(images.stopped) as running, closing(open_log(running)) as log:
+        log.append([], HardState(4, ""))
+        size = (running / "raft.db-wal").stat().st_size
+        log.append([], HardState(4, "later"))
+        log.append([entry(LAST + 1, 3)], None)
+        checkpoint(log._database)
+        with copy_of(running) as directory:
+            (directory / "raft.db-shm").unlink()
+            cut(directory / "raft.db-wal", size)
+            with pytest.raises(CorruptLog):
+                read(directory)
+            assert repair_alone(directory, OWNER) is None
 
 
 @settings(max_examples=60, deadline=None)

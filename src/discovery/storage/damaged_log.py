@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -56,7 +57,7 @@ class DamagedLog:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        frames = _read_frames(_read_file(path.with_name(path.name + "-wal")))
+        frames, has_all_numbers = _read_frames(_read_file(path.with_name(path.name + "-wal")))
         self._frames = dict(frames)
         self._acknowledged = decode_count(_read_file(path.with_name(path.name + ".mark")))
         self._positions: dict[int, _Position] = {}
@@ -74,6 +75,8 @@ class DamagedLog:
             self._state.write > 0
             and 0 < self._acknowledged <= self._writes
             and (has_last_row or self._writes == self._state.write)
+            and has_all_numbers
+            and not self._lacks_write()
             and not any(self._is_newer(page) for _, page in frames)
         )
         """Whether `last_index` and `hard_state` are those of the last acknowledged write."""
@@ -152,6 +155,12 @@ class DamagedLog:
                     return True
         return any(state.write > self._state.write for state in self._find_states(page))
 
+    def _lacks_write(self) -> bool:
+        """Return whether the entries after the state row skip a write. That write has changed the row, so ours is outdated."""
+        appended = [(index, self._positions[index].write) for index in self.terms if index > self._state.last_index]
+        pairs = pairwise([(self._state.last_index, self._state.write), *appended])
+        return any(next_write - write > next_index - index for (index, write), (next_index, next_write) in pairs)
+
     def _list_rows(self, page: bytes, extra: int = 0) -> Iterator[tuple[int, int, list[Any]]]:
         """Yield offset, key and values of each cell in a leaf, or with `extra` of the unused places after them.
 
@@ -229,14 +238,18 @@ def _read_file(path: Path) -> bytes:
     return path.read_bytes() if path.exists() else b""
 
 
-def _read_frames(data: bytes) -> list[tuple[int, bytes]]:
-    """Return number and content of the pages in a write-ahead log, up to the last commit. Other salts are from earlier use."""
+def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
+    """Return number and content of the pages in a write-ahead log up to the last commit, and whether no number is lost.
+
+    Later frames with other salts are from earlier use. An earlier one has lost its header, and may have replaced any page.
+    """
     size = FRAME_HEADER_SIZE + _PAGE_SIZE
     frames = [data[start : start + size] for start in range(HEADER_SIZE, len(data) - size + 1, size)]
     salts = (data[16:24], data[HEADER_SIZE + 8 : HEADER_SIZE + 16])
     while frames and not (frames[-1][8:16] in salts and any(frames[-1][4:8])):
         frames.pop()
-    return [(int.from_bytes(frame[:4]), frame[FRAME_HEADER_SIZE:]) for frame in frames]
+    pages = [(int.from_bytes(frame[:4]), frame[FRAME_HEADER_SIZE:]) for frame in frames]
+    return pages, all(frame[8:16] == frames[-1][8:16] for frame in frames)
 
 
 def _list_cells(page: bytes, header_size: int, extra: int = 0) -> list[int]:
