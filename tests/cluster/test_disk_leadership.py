@@ -119,6 +119,21 @@ def test_leadership_stays_if_no_disk_is_clearly_better(cluster: Cluster) -> None
     assert (cluster.leader(), count_elections(cluster)) == (followers[1], elections + 1)
 
 
+def test_slow_leader_stays_if_the_others_would_soon_refuse_writes(cluster: Cluster) -> None:
+    """The followers have twice the reserve of 1 MiB, but they keep 2 MiB of their space for a snapshot."""
+    leader, elections = cluster.leader(), count_elections(cluster)
+    for number in range(16):
+        assert leader.put(f"large/{number}", bytes(256 << 10))
+    write_for(2, leader)
+    for server in cluster.followers():
+        disk_of(server).set_capacity(20 << 20)
+        disk_of(server).fill(3900 << 10)
+    disk_of(leader).slow(0.5)
+    write_for(15, leader)
+    assert not any("disk space is low" in server.log() for server in cluster.servers)
+    assert count_elections(cluster) == elections
+
+
 def test_fault_that_follows_the_leader_moves_it_ever_less_often(cluster: Cluster) -> None:
     elections = count_elections(cluster)
     end = current_back_end().now() + 170

@@ -90,8 +90,8 @@ class DiskSpace:
 
     @property
     def is_ample(self) -> bool:
-        """Whether twice the reserve is free, so that writes would not be refused soon."""
-        return self.spare_bytes >= self._required_bytes and not (self.is_low or self.is_full)
+        """Whether twice the reserve is free beside the space for a snapshot, so that writes would not be refused soon."""
+        return self._left_bytes >= 2 * self._required_bytes + self._snapshot_reserve and not (self.is_low or self.is_full)
 
     @property
     def snapshot_bytes(self) -> int:
