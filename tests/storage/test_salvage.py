@@ -149,19 +149,28 @@ def test_no_erased_sector_hides_a_loss(images: Images, name: str, size: int) -> 
 
 
 def test_cut_after_a_checkpoint_brings_back_no_earlier_vote(images: Images) -> None:
-    """The database has the last entries, but the rest of the write-ahead log hides its state row."""
+    """The database has the last entry, but the rest of the write-ahead log hides its state row."""
     with copy_of(images.stopped) as running, closing(open_log(running)) as log:
         log.append([], HardState(4, ""))
         size = (running / "raft.db-wal").stat().st_size
-        log.append([], HardState(4, "later"))
-        log.append([entry(LAST + 1, 3)], None)
+        log.append([entry(LAST + 1, 3)], HardState(4, "later"))
         checkpoint(log._database)
         with copy_of(running) as directory:
-            (directory / "raft.db-shm").unlink()
             cut(directory / "raft.db-wal", size)
-            with pytest.raises(CorruptLog):
-                read(directory)
             assert repair_alone(directory, OWNER) is None
+
+
+def test_write_that_the_disk_has_dropped_brings_back_no_earlier_vote(images: Images) -> None:
+    with copy_of(images.stopped) as directory:
+        path = directory / "raft.db"
+        before = path.read_bytes()
+        with closing(open_log(directory)) as log:
+            log.append([], HardState(5, "later"))
+            log.append([entry(LAST + 1, 3)], None)
+        with path.open("r+b") as file:
+            file.seek(2 * PAGE)
+            file.write(before[2 * PAGE : 3 * PAGE])
+        assert start(directory) == "lost"
 
 
 @settings(max_examples=60, deadline=None)

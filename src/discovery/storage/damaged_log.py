@@ -77,6 +77,8 @@ class DamagedLog:
             and (has_last_row or self._writes == self._state.write)
             and has_all_numbers
             and not self._lacks_write()
+            # A checkpoint may have copied frames that the write-ahead log has lost since.
+            and not self._is_newer(self._read_from_database(_STATE_ROOT))
             and not any(self._is_newer(page) for _, page in frames)
         )
         """Whether `last_index` and `hard_state` are those of the last acknowledged write."""
@@ -145,7 +147,7 @@ class DamagedLog:
         return index <= self._state.base_index or (index > self._state.last_index and write <= self._state.write)
 
     def _is_newer(self, page: bytes) -> bool:
-        """Return whether a frame has a newer row than the tables. That happens if the page number of a frame is damaged."""
+        """Return whether a page has a newer row than the tables, as a frame with a damaged page number can."""
         if page[0] != _TABLE_LEAF:
             return False
         for _, index, values in self._list_rows(page):
@@ -204,8 +206,11 @@ class DamagedLog:
 
     def _read_page(self, number: int) -> bytes:
         """Return the newest version of a page. Zeros replace what is missing."""
-        page = self._frames.get(number, b"")
-        if not page and number:
+        return self._frames.get(number) or self._read_from_database(number)
+
+    def _read_from_database(self, number: int) -> bytes:
+        page = b""
+        if number:
             with suppress(FileNotFoundError), self.path.open("rb", buffering=0) as file:
                 if number * _PAGE_SIZE < file.seek(0, 2) + _PAGE_SIZE:
                     file.seek((number - 1) * _PAGE_SIZE)
