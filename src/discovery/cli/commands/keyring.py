@@ -79,7 +79,7 @@ def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, 
     except RequestError as error:
         raise CommandError(
             f'Rotation stopped at the step "{action}": {error}\nThe old key may still be valid. Start any failed members or '
-            'remove them with "force-leave", and run "keyring rotate" again.'
+            'remove them with "force-leave", which loses their services and sessions. Then run "keyring rotate" again.'
         ) from None
 
 

@@ -30,7 +30,10 @@ def check_members(target: Target) -> Findings:
     hidden = int(target.description["Stats"]["serf_lan"]["members"]) - len(target.members)
     is_filtered = hidden > 0 and target.description["Stats"]["consul"]["acl"] != "disabled"
     if failed := [member["Name"] for member in target.members if get_status(member) == "failed"]:
-        action = 'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME".'
+        action = (
+            'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME"; '
+            "that loses their services and sessions."
+        )
         yield Finding(Level.WARNING, f"Failed members: {format_names(failed)}.", action)
     yield from _check_releases(target)
     if is_filtered:

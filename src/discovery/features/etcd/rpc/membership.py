@@ -155,7 +155,10 @@ class Membership:
         """Return whether the leader may add a server, and log why not. Tell a removed one to exit."""
         roster, names = self._backend.roster, {"server": server.name, "address": server.rpc_address}
         if roster.is_removed(server.id):
-            self._limited_log.warning('server was removed, it needs an empty data_dir and "etcdctl member add"', **names)
+            self._limited_log.warning(
+                'server was removed, it needs an empty data_dir and "etcdctl member add"; that loses its own copy of the data',
+                **names,
+            )
             self._server.tasks.spawn(self._dismiss(server.id, server.rpc_address))
             return False
         if any(member.announcement for member in roster.find_at([server.rpc_address])):

@@ -30,7 +30,10 @@ _MAX_WAITING_BYTES: Final = 8 << 20
 _JOB_BYTES: Final = 8 << 10
 _ADVICE: Final = {
     Reason.DISK_FULL: "history has stopped for lack of disk space, and continues when there is more; free disk space",
-    Reason.FILE_ERROR: "history has stopped because its file cannot be used; correct its permissions, or move it away if damaged",
+    Reason.FILE_ERROR: (
+        "history has stopped because its file cannot be used; correct its permissions, or move it away if damaged, "
+        "which loses the recorded history"
+    ),
     Reason.PERMISSION_DENIED: "history has stopped; acl.tokens.history must read all nodes, all services and history.kv_prefixes",
     Reason.NO_SERVERS: "history waits for a server that sends changes",
 }
