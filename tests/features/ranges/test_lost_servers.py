@@ -159,3 +159,25 @@ def test_process_that_starts_with_an_unusable_key_has_the_certificate_of_its_ser
             until(lambda: server.log().count("replica started") == 2 or "InvalidTls" in server.log(), "the start")  # noqa: B023
             assert "InvalidTls" not in server.log()
         until(lambda: cluster.clients[0].get(PREFIX + "key") == b"value", "a read through the new processes", SETTLE_SECONDS)
+
+
+def test_ranges_are_recovered_through_a_client_agent_with_tls_and_acls(tmp_path: Path) -> None:
+    with run_ranges(SecureCluster(tmp_path), "a/", "b/") as cluster:
+        (survivor, first, second), (client,) = cluster.servers, cluster.clients
+        policy = client.http("PUT", "/v1/acl/policy", {"Name": "reader", "Rules": 'operator = "read"'})
+        reader = client.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+        kill_with_range_processes(first)
+        for key in ("main", "a/key", "b/key"):
+            until(partial(client.put, key, b"value"), "a write that needs the survivor", SETTLE_SECONDS)
+        for server in (second, survivor):
+            kill_with_range_processes(server)
+        assert run("operator", "recover", "-yes", str(survivor.data_dir)).code == 0
+        survivor.start().ready()
+        until(lambda: client.get("main", "&consistent"), "the main group", SETTLE_SECONDS)
+
+        refused = run_range(client, "recover", "-all", "-yes", f"-token={reader}")
+        assert (refused.code, "Permission denied" in refused.err) == (1, True), refused
+        result = run_range(client, "recover", "-all", "-yes")
+        assert (result.code, result.out.endswith("2 ranges continue from replicas on s1\n")) == (0, True), result
+        assert [client.get(key, "&consistent") for key in ("a/key", "b/key")] == [b"value"] * 2
+        assert client.status_of("PUT", f"/v1/kv/a/key?token={reader}", b"")[0] == 403
