@@ -20,6 +20,7 @@ from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from tests.cli.programs import Result, run
 from tests.features.diagnostics.test_doctor import doctor
+from tests.features.ranges.test_processes import SecureCluster
 from tests.upgrade import sample_data
 from tests.upgrade.releases import FREQUENT_SNAPSHOTS
 
@@ -201,6 +202,28 @@ def test_repair_needs_a_majority_and_a_server_that_differs(cluster: Cluster) -> 
     assert not [folder for server in cluster.servers for folder in server.data_dir.glob("raft/differing*")]
     leader.http("PUT", "/v1/snapshot", leader.exchange("GET", "/v1/snapshot?stale")[2])
     wait_for_difference(cluster)
+
+
+def test_repaired_agent_keeps_its_tokens_and_needs_usable_certificates(tmp_path: Path) -> None:
+    with running(SecureCluster(tmp_path)) as cluster:
+        write_key(cluster)
+        client, (damaged, _) = cluster.clients[0], cluster.followers()
+        change_log(damaged)
+        wait_for_difference(cluster, damaged)
+        token = client.http("PUT", "/v1/acl/token", {})["SecretID"]
+        damaged.http("PUT", "/v1/agent/token/default", {"Token": token})
+        assert "Permission denied" in call(client, "operator", "state", "repair", f"-token={token}", damaged.name).err
+
+        key_file = Path(cluster.server_pair[1])
+        key = key_file.read_bytes()
+        key_file.write_text("not a key")
+        refused = call(client, "operator", "state", "repair", "-timeout=10s", damaged.name)
+        assert (refused.code, "could not start again" in refused.err) == (1, True), refused
+        assert not list(damaged.data_dir.glob("raft/differing*"))
+
+        key_file.write_bytes(key)
+        assert call(client, "operator", "state", "repair", damaged.name).code == 0
+        assert damaged.http("GET", "/v1/acl/token/self")["SecretID"] == token
 
 
 @pytest.mark.long

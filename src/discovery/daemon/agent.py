@@ -223,6 +223,7 @@ class Agent:
         self._is_listening = asyncio.Event()
         self._auto_reload: asyncio.Task[None] | None = None
         self._api_tokens: frozenset[str] = frozenset()
+        self._inherited_tokens: AgentTokens | None = None
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Prevents that a reload which read older files is applied after a newer one."""
@@ -254,7 +255,8 @@ class Agent:
         await self._features.load(options)
         self.certificates = Certificates(check_configuration(self._schema.features, self._loaded))
         data_dir = self._open_data_dir()
-        self._tokens = AgentTokens(settings.token_slots(options), data_dir if options.acl.enable_token_persistence else None)
+        token_dir = data_dir if options.acl.enable_token_persistence else None
+        self._tokens = self._inherited_tokens or AgentTokens(settings.token_slots(options), token_dir)
         self.tokens = self._tokens.slots
         self._hide_tokens()
         self.access = settings.access_options(options, self.tokens)
@@ -275,7 +277,7 @@ class Agent:
         self.delegate = self.mode.delegate
         self.server = self.mode.server
         if self.server is not None and data_dir is not None:
-            self.server.restart_without_log = self._restart_without_log
+            self.server.restart_without_log = self._schedule_restart
             self._cleanup.push_async_callback(self._set_log_aside, self.server.options.directory)
         self.local = LocalState(
             settings.local_settings(options, self.certificates.checks(), self.tokens),
@@ -549,6 +551,14 @@ class Agent:
             self.systemd.report_stopping()
             self.finished.set_result(status)
 
+    async def _schedule_restart(self, seconds: float) -> None:
+        try:
+            await asyncio.to_thread(check_configuration, self._schema.features, self._loaded)
+        except ConfigError as error:
+            reason = self.logs.redact(str(error))
+            raise RequestFailed(f"the server is not repaired, because its agent could not start again: {reason}") from None
+        asyncio.get_running_loop().call_later(seconds, self._restart_without_log)
+
     def _restart_without_log(self) -> None:
         # systemd must not learn of this stop: it would kill the process after its time limit.
         if not self.finished.done() and not self._leaving:
@@ -567,9 +577,9 @@ class Agent:
             _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
 
     def create_successor(self) -> "Agent":
-        """Return an agent with the present configuration, to start in this process after this one has stopped."""
+        """Return an agent with the present configuration and tokens, to start in this process after this one has stopped."""
         successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
-        successor.systemd = self.systemd
+        successor.systemd, successor._inherited_tokens, successor._api_tokens = self.systemd, self._tokens, self._api_tokens
         return successor
 
     def _on_server_failure(self, error: BaseException) -> None:

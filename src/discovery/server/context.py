@@ -194,8 +194,11 @@ class ServerContext(GroupContext):
     """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
     get_comparison: Callable[[], StateComparison] = StateComparison
     """Returns the last comparison of the servers' states. It is empty unless this server leads."""
-    restart_without_log: Callable[[], None] | None = None
-    """Makes the agent stop, set its log and snapshots aside, and start again. None: it has no data directory."""
+    restart_without_log: Callable[[float], Awaitable[None]] | None = None
+    """Makes the agent stop after some seconds, set its log and snapshots aside, and start again. None: it has no data directory.
+
+    Raises `RequestFailed` if it could not start again.
+    """
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
     """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""

@@ -203,7 +203,7 @@ class StateComparer:
         restart = self._server.restart_without_log
         if restart is None or not request.cluster_id:
             raise RequestFailed("the server cannot be repaired, because it has no data directory or no cluster id")
-        asyncio.get_running_loop().call_later(_RESTART_SECONDS, restart)
+        await restart(_RESTART_SECONDS)
         return Empty()
 
 
