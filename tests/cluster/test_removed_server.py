@@ -95,3 +95,20 @@ def test_new_machine_with_the_name_of_a_removed_server_replaces_its_node(removal
         assert removal.list_sessions() == []
     finally:
         replacement.kill()
+
+
+def test_leader_that_has_never_seen_the_removed_server_keeps_its_sessions(removal: Removal, tmp_path: Path) -> None:
+    removal.remove_by_autopilot()
+    new = Agent(tmp_path, "new", "-server", f"-retry-join={removal.leader.address}").start()
+    try:
+        node_id = new.ready().http("GET", "/v1/agent/self")["Config"]["NodeID"]
+        transfer = f"/v1/operator/raft/transfer-leader?id={node_id}"
+        until(lambda: new.leader() == new.address or not removal.leader.http("POST", transfer), "the new server to lead", SECONDS)
+        assert removal.silent.name not in [member["Name"] for member in new.http("GET", "/v1/agent/members")]
+        until(lambda: "not a member" in new.log(), "the reconciliation", SECONDS)
+        assert "deregistering node" not in new.log()
+        assert new.http("GET", "/v1/kv/lock?consistent")[0].get("Session") == removal.lasting
+        new.http("PUT", f"/v1/session/destroy/{removal.lasting}")
+        until(lambda: not new.http("GET", f"/v1/catalog/node/{removal.silent.name}"), "the end of the node", SECONDS)
+    finally:
+        new.kill()

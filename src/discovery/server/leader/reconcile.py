@@ -4,7 +4,8 @@
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
-- Members that left or were reaped are deregistered.
+- Members that left or were reaped are deregistered. So are nodes that this leader has never seen as members, but only when they
+  have no session that depends on a TTL instead of `serfHealth`.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
@@ -53,6 +54,7 @@ from discovery.model.server_members import (
 from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
+from discovery.state.session import check_ids
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, join_in_steps, runtime
 from discovery.telemetry import Metrics, fields
@@ -61,6 +63,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from . import propose
 from .member_queue import DRAIN_TIME, MemberQueue
 from .new_servers import NewServers
+from .session_timers import parse_ttl
 
 _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
@@ -147,11 +150,10 @@ class Reconciler:
         nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
-        for name in [node.node for node in nodes if fold(node.node) not in names and node.id not in server_ids]:
+        for node in [node for node in nodes if fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
-            if self._serf_status(name) is not None:
-                self._log.info("deregistering node that is not a member", extra=fields(node=name))
-                await self._log_refusal(name, self._deregister_node(name))
+            if self._serf_status(node.node) is not None:
+                await self._log_refusal(node.node, self._remove_unknown_node(node))
         owners = {(fold(member.name), "" if member.status == ALIVE else _id_of(member)) for member in members}
         absent = [
             node
@@ -162,6 +164,21 @@ class Reconciler:
         wait_seconds = await self._fail_absent_nodes(absent)
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
         return wait_seconds
+
+    async def _remove_unknown_node(self, node: Node) -> None:
+        """Deregister a node without a member, unless that would end a session before its TTL.
+
+        It may only have failed: gossip does not tell a server about members that had failed before it started.
+        """
+        sessions = self._store.sessions.list_for_node(node.node).value
+        if not any(parse_ttl(each) > 0 and SERF_CHECK_ID not in check_ids(each) for each in sessions):
+            self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
+            await self._deregister_node(node.node)
+            return
+        self._log.info("keeping node that is not a member until its sessions end", extra=fields(node=node.node))
+        if self._serf_status(node.node) != CRITICAL:
+            await self._register_failure(node.node, node.id, node.address)
+        await self._deregister_consul_service(node.node)
 
     async def _fail_absent_nodes(self, nodes: list[Node]) -> float:
         """Mark nodes without a member critical, because gossip never reports their failure. Return like `reconcile_all`."""

@@ -17,6 +17,11 @@ from discovery.telemetry import fields
 _TTL_MULTIPLIER = 2
 
 
+def parse_ttl(session: Session) -> float:
+    """Return the TTL of a session in seconds. 0: it never expires."""
+    return Duration.parse(session.ttl).seconds if session.ttl else 0.0
+
+
 class SessionTimers:
     """Timers of all sessions with a TTL. `destroy` deletes a session by its id, through the log."""
 
@@ -53,7 +58,7 @@ class SessionTimers:
 
     def renew(self, session: Session) -> None:
         """Start the timer of a session, or restart it."""
-        ttl = Duration.parse(session.ttl).seconds if session.ttl else 0.0
+        ttl = parse_ttl(session)
         if ttl <= 0:
             return
         running = self._timers.pop(session.id, None)
