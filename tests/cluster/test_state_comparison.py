@@ -205,7 +205,8 @@ def test_repair_needs_a_majority_and_a_server_that_differs(cluster: Cluster) -> 
 
 
 def test_repaired_agent_keeps_its_tokens_and_needs_usable_certificates(tmp_path: Path) -> None:
-    with running(SecureCluster(tmp_path)) as cluster:
+    cluster = SecureCluster(tmp_path)
+    with running(cluster):
         write_key(cluster)
         client, (damaged, _) = cluster.clients[0], cluster.followers()
         change_log(damaged)
