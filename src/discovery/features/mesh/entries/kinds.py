@@ -2,8 +2,6 @@
 
 from typing import Final
 
-import msgspec
-
 from . import api_gateway, cluster, defaults, gateways, intentions, jwt_provider, routing, tls
 from .base import ConfigEntry
 
@@ -28,7 +26,3 @@ KINDS: Final[dict[str, type[ConfigEntry]]] = {
     "file-system-certificate": tls.FileSystemCertificate,
     "jwt-provider": jwt_provider.JWTProvider,
 }
-
-# msgspec 0.22 analyses a type at its first use, and a thread that uses it meanwhile crashes the process. So do that now.
-for _entry_type in KINDS.values():
-    msgspec.json.Decoder(_entry_type)
