@@ -219,6 +219,19 @@ def test_check_output_is_discarded_if_configured() -> None:
     simulate(scenario())
 
 
+def test_maintenance_ends_after_a_file_has_changed_the_spelling_and_claimed_the_id_of_its_check() -> None:
+    async def scenario() -> None:
+        local, _ = start_local_state()
+        local.add_service(ServiceSpec(name="Web"))
+        local.set_service_maintenance("Web", True, "")
+        local.reload_definitions([ServiceSpec(name="web", checks=[CheckSpec(check_id="_service_maintenance:web", ttl=TTL)])], [])
+        local.set_service_maintenance("web", False, "")
+        assert list(local.checks()) == ["duplicate:_service_maintenance:web"]
+        await local.close()
+
+    simulate(scenario())
+
+
 def test_maintenance_mode_is_a_critical_check() -> None:
     async def scenario() -> None:
         local, _ = start_local_state()

@@ -563,13 +563,15 @@ class LocalState:
         self._set_maintenance(CheckSpec(check_id=NODE_MAINTENANCE, name="Node Maintenance Mode", notes=notes), enable, "Node")
 
     def _set_maintenance(self, spec: CheckSpec, enable: bool, subject: str) -> None:
-        if enable == (spec.check_id in self._registry.checks):
+        present = self._registry.checks.get(spec.check_id)
+        if enable == (present is not None):
             return
-        if enable:
+        if present is None:
             check = self._create_health_check(spec, _MAINTENANCE_TYPE, CRITICAL, "")
             self._store_check(CheckEntry(check, None, spec.token, LOCAL))
         else:
-            self.remove_check(spec.check_id)
+            # The service may have had another spelling when it entered the mode.
+            self.remove_check(present.check.check_id)
         _log.info(f"{subject} {'entered' if enable else 'left'} maintenance mode", extra=fields(check=spec.check_id))
 
     # --- Definitions from files --------------------------------------------------------------------------------------
