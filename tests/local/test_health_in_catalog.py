@@ -5,6 +5,7 @@ The catalog is the real state store, and is examined after every write. Time is 
 
 import asyncio
 import logging
+import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -290,6 +291,51 @@ def test_moved_check_does_not_keep_result_of_other_service() -> None:
             assert local.checks()["x"].status == "critical"
 
     simulate(scenario())
+
+
+def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> None:
+    """Requests fail before or after they take effect. Each registration has a port of its own."""
+
+    class Unreliable(Servers):
+        def _apply(self, command: commands.Command) -> r.Empty:
+            chance = rng.random()
+            if chance > 0.2:
+                super()._apply(command)
+                found = self.harness.store.catalog_reads.node_services(NODE).value
+                shown.update(found.services[key].port for key in self.healthy() if found and found.services)
+            if chance < 0.4:
+                raise RemoteError("leadership lost")
+            return r.Empty()
+
+    def change(local: LocalState, port: int) -> None:
+        name, status = rng.choice(["web", "db"]), rng.choice(["passing", "critical"])
+        match rng.randrange(6):
+            case 0 | 1:
+                local.add_service(
+                    service(name, f"{name}{rng.randrange(2)}", status, port=port, token="t"), replace_existing_checks=True
+                )
+            case 2 if local.has_service(name):
+                local.remove_service(name)
+            case 3:
+                local.set_node_maintenance(rng.random() < 0.4, "")
+            case 4:
+                local.add_check(CheckSpec(check_id="node", name="node", ttl=TTL, status=status, token="t"))
+                local.update_ttl("node", status, "")
+
+    async def scenario() -> None:
+        async with run_agent(Unreliable()) as local:
+            healthy: set[int] = set()
+            for port in range(1, 30):
+                change(local, port)
+                failing = {check.service_id for check in local.checks().values() if check.status != "passing"}
+                healthy |= {entry.service.port for key, entry in local.service_entries.items() if not failing & {"", key}}
+                if rng.random() < 0.6:
+                    await asyncio.sleep(rng.choice([0.01, 0.01, 20]))
+                assert shown <= healthy, f"seed {seed}"
+
+    for seed in range(300):
+        rng, shown = random.Random(seed), set[int]()
+        simulate(scenario())
 
 
 def test_failing_node_check_precedes_new_services() -> None:

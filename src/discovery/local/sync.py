@@ -474,7 +474,11 @@ class Syncer:
             raise PushFailed(self._errors[0].text) from self._errors[0]
 
     async def _execute(self, plan: SyncPlan) -> None:
-        """Execute `plan` in an order in which no instance is healthier than before or after. One error does not stop the rest."""
+        """Execute `plan` in an order in which no instance is healthier than before or after.
+
+        One error does not stop the updates of other instances. But no check disappears, and no check of the node recovers, as
+        long as the catalog may need it to keep an outdated instance out of lookups.
+        """
         entries = self._local.check_entries
         owners = {check_id: entries[check_id].check.service_id for check_id in plan.register_checks}
         node_checks = [check_id for check_id, service_id in owners.items() if not service_id]
@@ -482,6 +486,7 @@ class Syncer:
             # A service creates its node again if that was deleted from the catalog, which the view shows only later.
             failing = (key for key in self._local.check_ids_of("") if entries[key].check.status != PASSING)
             node_checks = list(dict.fromkeys((*node_checks, *failing)))
+        passing = [check_id for check_id in node_checks if entries[check_id].check.status == PASSING]
         changed = dict.fromkeys((*plan.register_services, *filter(None, owners.values())))
         with_node = "" if node_checks else self._choose_service_with_node(plan)
         if with_node:
@@ -489,12 +494,24 @@ class Syncer:
         if plan.register_node and self._plan().register_node:
             # An error ends the push: the name of the node may belong to another agent.
             await self._register_node()
-        if all(await self._run_all(self._update_node_check(check_id) for check_id in node_checks)):
+        if all(await self._run_all(self._update_node_check(key) for key in node_checks if key not in passing)):
             await self._run_all(self._update_instance(key) for key in changed if key != with_node)
         else:
             await self._run_all(self._withdraw(key, may_return=False) for key in list(self._local.service_entries))
         await self._run_all(self._deregister_service(key) for key in plan.deregister_services if not self._local.has_service(key))
+        # Only until the next push: an update that ACLs refuse must not keep the other instances out of lookups.
+        is_incomplete = bool(self._errors) or self._dirty
+        if not (passing or plan.deregister_checks) or (is_incomplete and any(map(self._is_misleading, self._catalog.services))):
+            return
+        await self._run_all(self._update_node_check(check_id) for check_id in passing)
         await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
+
+    def _is_misleading(self, service_id: str) -> bool:
+        """Return whether the catalog may have an instance that the agent no longer has, or that fails."""
+        entry, remote = self._local.service_entries.get(service_id), self._catalog.services[service_id]
+        if entry is None:
+            return fold(service_id) != CONSUL_SERVICE
+        return remote is None or is_other_instance(entry.service, remote) or self._hides_failure(service_id)
 
     async def _run_all(self, pushes: Iterable[Awaitable[bool | None]]) -> list[bool | None]:
         """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if a whole batch fails."""
