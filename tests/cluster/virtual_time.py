@@ -14,6 +14,7 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Container, Coroutine
+from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
@@ -52,11 +53,18 @@ class _Selector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.iterations += 1
-        assert self.iterations < _MAX_BUSY_ITERATIONS, "the loop never waits, so the clock cannot advance"
+        if self.iterations > _MAX_BUSY_ITERATIONS:
+            # The loop must still be able to end its tasks.
+            self.iterations = 0
+            raise AssertionError(f"the loop never waits, so the clock cannot advance: {self._describe_work()}")
         ready = self.list_ready()
         if timeout != 0 and not ready:
             self._on_idle(math.inf if timeout is None else max(timeout, _MIN_STEP_SECONDS))
         return ready
+
+    def _describe_work(self) -> str:
+        callbacks = [getattr(handle._callback, "__self__", handle) for handle in vars(asyncio.get_running_loop())["_ready"]]
+        return f"callbacks {callbacks}, sockets {self.list_ready()}"
 
     def list_ready(self) -> list[tuple[selectors.SelectorKey, int]]:
         events = [] if self.is_disconnected else super().select(0)
@@ -221,6 +229,23 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             poll = select.poll()
             poll.register(connection, select.POLLOUT)
             poll.poll(_CONNECT_MILLISECONDS)
+
+    async def _create_connection_transport(self, connection: socket.socket, *arguments: Any, **options: Any) -> Any:
+        """Release the socket at once after a cancellation. Agents close it then, which uvloop allows and asyncio does not."""
+        try:
+            return await cast(Any, super())._create_connection_transport(connection, *arguments, **options)
+        except asyncio.CancelledError:
+            if transport := vars(self)["_transports"].get(connection.fileno()):
+                transport.abort()
+            raise
+
+    def call_at(
+        self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Let the clock advance also for a rounding error. Code that waits for the rest of a deadline would never reach it."""
+        return super().call_at(
+            max(when, self._now + _MIN_STEP_SECONDS) if when > self._now else when, callback, *args, context=context
+        )
 
     def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         self.signal_handlers[sig] = partial(callback, *args)

@@ -92,19 +92,18 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
 def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:
     """Run the given steps or generated ones, and then `settle`. With a `folder`, the logs and data directories remain there."""
     result = Result(seed)
-    with contextlib.ExitStack() as stack:
-        folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER)))
-        fleet = Fleet(folder, stack.enter_context(run_virtual_agents(seed)), random.Random(f"fleet {seed}"))
-        fleet.has_range = seed % 2 == 0
-        fleet.parts = [part(fleet) for part in PARTS]
-        try:
+    try:
+        with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
+            fleet = Fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
+            fleet.has_range, result.trace = seed % 2 == 0, fleet.trace
+            fleet.parts = [part(fleet) for part in PARTS]
             with fleet.running():
                 _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
-        except Exception as error:
-            frame = [each for each in traceback.extract_tb(error.__traceback__) if "health_model" in each.filename][-1]
-            result.place = f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})"
-            result.failure = str(error) if isinstance(error, AssertionError) else traceback.format_exc()
-        result.seconds, result.trace = fleet.now() - START_SECONDS, fleet.trace
+            result.seconds = fleet.now() - START_SECONDS
+    except Exception as error:
+        frame = [each for each in traceback.extract_tb(error.__traceback__) if "health_model" in each.filename][-1]
+        result.place = f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})"
+        result.failure = str(error) if isinstance(error, AssertionError) else traceback.format_exc()
     return result
 
 

@@ -360,6 +360,7 @@ class Services(Part):
 
     def receive(self, name: str, entries: list[dict[str, Any]]) -> None:
         self.responses.append((name, {entry["Service"]["Port"] for entry in entries}))
+        self.fleet.note(f"a watcher of {name} gets the ports {self.responses[-1][1]}")
 
     # --- Expectations ------------------------------------------------------------------------------------------------
 
