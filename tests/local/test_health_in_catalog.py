@@ -338,6 +338,33 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
         simulate(scenario())
 
 
+def test_lagging_follower_does_not_hide_that_a_failure_must_be_sent() -> None:
+    class Lagging(Servers):
+        outdated: r.IndexedHealthChecks | None = None
+
+        async def call(self, method: str, request: Any) -> Any:
+            if method == methods.HEALTH_NODE_CHECKS and request.allow_stale and self.outdated:
+                return self.outdated
+            return await super().call(method, request)
+
+    async def scenario() -> None:
+        servers = Lagging()
+        async with run_agent(servers) as local:
+            local.add_service(service("web", status="critical", token="t"))
+            await settle()
+            servers.outdated = await servers.call(methods.HEALTH_NODE_CHECKS, r.NodeSpecificRequest(node=NODE))
+            local.update_ttl("service:web", "passing", "")
+            await settle()
+            servers.refuse = lambda method, request: RemoteError("no leader")
+            local.update_ttl("service:web", "critical", "")
+            await settle()
+            servers.refuse = lambda method, request: None
+            await asyncio.sleep(10)
+            assert servers.healthy() == set()
+
+    simulate(scenario())
+
+
 def test_failing_node_check_precedes_new_services() -> None:
     async def scenario() -> None:
         servers = Servers()

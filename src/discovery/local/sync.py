@@ -321,7 +321,12 @@ class Syncer:
         self._full_sync_at = math.inf
         self._refused.clear()
         try:
-            self._catalog, failed_at = await self._read_catalog()
+            # A server without a first leader refuses a stale read, but holds any other read until the election.
+            view, failed_at = await self._read_catalog(allow_stale=self._has_synced)
+            if self._has_synced and self._plan(view) != self._plan():
+                # A follower may lack this agent's last update. Its older status would then seem to need no correction.
+                view, failed_at = await self._read_catalog(allow_stale=False)
+            self._catalog = view
         except DiscoveryError as error:
             self._are_errors_permanent = False
             if is_refusal(error):
@@ -399,10 +404,9 @@ class Syncer:
             raise
         return reply.entries or ()
 
-    async def _read_catalog(self) -> tuple[CatalogView, int]:
+    async def _read_catalog(self, *, allow_stale: bool) -> tuple[CatalogView, int]:
         """Return the records of this node, and the index at which it was marked as failed, or 0 if it is not."""
-        # A server without a first leader refuses a stale read, but holds any other read until the election.
-        request = self._create_read(allow_stale=self._has_synced)
+        request = self._create_read(allow_stale=allow_stale)
         services = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
         checks = await self._delegate.call(methods.HEALTH_NODE_CHECKS, request)
         view = CatalogView(
@@ -466,8 +470,9 @@ class Syncer:
             self._record_synced_tags()
         self._raise_first_error()
 
-    def _plan(self) -> SyncPlan:
-        return plan_sync(self._identity, self._local.service_entries, self._local.check_entries, self._catalog, self._deferrals)
+    def _plan(self, view: CatalogView | None = None) -> SyncPlan:
+        services, checks = self._local.service_entries, self._local.check_entries
+        return plan_sync(self._identity, services, checks, view or self._catalog, self._deferrals)
 
     def _raise_first_error(self) -> None:
         if self._errors:
