@@ -157,6 +157,20 @@ def test_follower_with_hanging_disk_is_passed_over(cluster: Cluster) -> None:
     assert "failed to transfer leadership" not in leader.log()
 
 
+def test_follower_with_hanging_disk_stops_answering_from_its_old_state(cluster: Cluster) -> None:
+    leader, hanging = cluster.leader(), cluster.followers()[0]
+    write_for(2, leader)
+    assert hanging.http("GET", "/v1/kv/?keys&stale") == ["key"]
+    disk_of(hanging).hang()
+    write_for(11, leader, "new")
+    assert hanging.http("GET", "/v1/kv/?keys&stale") == ["key", "new"]
+    assert "a write of the Raft log hangs" in hanging.log()
+    disk_of(hanging).heal()
+    write_for(2, leader, "third")
+    leader.kill()
+    assert hanging.http("GET", "/v1/kv/?keys&stale") == ["key", "new", "third"]
+
+
 def test_former_leader_that_is_elected_again_leaves_again(cluster: Cluster) -> None:
     bad = cluster.leader()
     disk_of(bad).fill_nearly()

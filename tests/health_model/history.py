@@ -1,6 +1,5 @@
 """Generation, execution and reduction of histories. A history is a seed, which determines the fleet, and a list of steps."""
 
-import contextlib
 import os
 import random
 import tempfile

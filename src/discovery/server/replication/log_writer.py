@@ -14,6 +14,7 @@ from typing import Final
 from discovery.storage.errors import DiskFull
 from discovery.tasks import runtime
 
+_HANG_SECONDS: Final = 5
 _RETRY_SECONDS: Final = 0.5
 """Pause before a write to a full disk is repeated."""
 _MAX_OVERTAKING_JOBS: Final = 4
@@ -31,6 +32,7 @@ class LogWriter:
 
     After each job, `on_idle` is called on the event loop. If a job fails, `on_failure` is called there with the exception, and no
     further job runs. `on_full` and `on_writable` are called there when the disk is full and when it can be written again.
+    `on_hang` is called each second while `hanging_seconds` is not 0.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -46,7 +48,11 @@ class LogWriter:
         self.on_failure: Callable[[BaseException], None] = lambda error: None
         self.on_full: Job = _do_nothing
         self.on_writable: Job = _do_nothing
+        self.on_hang: Job = _do_nothing
         self._is_full = False
+        self._is_watched = False
+        self._job_seconds = 0
+        """Whole seconds for which the present job has run, as `_watch` has counted them."""
         self._worker = runtime.current().start_worker("raft-log")
 
     def submit(self, job: Job, done: Job) -> None:
@@ -68,9 +74,26 @@ class LogWriter:
         self._stopped = True
         self._worker.stop()
 
+    @property
+    def hanging_seconds(self) -> int:
+        """Time for which the present job has run, if that is at least `_HANG_SECONDS`. Otherwise 0."""
+        return self._job_seconds if self._job_seconds >= _HANG_SECONDS else 0
+
+    def _watch(self) -> None:
+        """Count a second of the present job. One timer serves all jobs, because there are thousands in a second."""
+        self._is_watched = self._running and not self._stopped
+        if self._is_watched:
+            self._loop.call_later(1, self._watch)
+            self._job_seconds += 1
+            if self.hanging_seconds and not self._is_full:
+                self.on_hang()
+
     def _start(self) -> None:
         if self._running or self._stopped:
             return
+        if not self._is_watched:
+            self._is_watched = True
+            self._loop.call_later(1, self._watch)
         if self._queued and self._overtaking_jobs < _MAX_OVERTAKING_JOBS:
             self._running = True
             self._overtaking_jobs += bool(self._deferred)
@@ -113,7 +136,7 @@ class LogWriter:
         if self._is_full:
             self._is_full = False
             self.on_writable()
-        self._running, self.busy = False, bool(self._queued)
+        self._running, self.busy, self._job_seconds = False, bool(self._queued), 0
         if self._queued:
             self._start()
         done()

@@ -187,6 +187,7 @@ class Replica:
         writer.on_failure = self._on_disk_failure
         writer.on_full = self._on_disk_full
         writer.on_writable = self._on_disk_writable
+        writer.on_hang = self._on_disk_hang
         self.space = space
         self._store = store
         store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
@@ -334,11 +335,16 @@ class Replica:
 
     @property
     def is_frozen(self) -> bool:
-        """Whether the state falls behind that of the leader, because the disk is full.
+        """Whether the state falls behind that of the leader, because the disk is full or hangs.
 
-        All watches fire when this begins, because caches could otherwise return old data until there is space.
+        All watches fire when this begins, because caches could otherwise return old data until it ends.
         """
-        return self.space.is_full and not self.is_leader
+        return (self.space.is_full or self._writer.hanging_seconds > 0) and not self.is_leader
+
+    @property
+    def _may_tick(self) -> bool:
+        """False for a follower with a full disk. It would start elections that it cannot finish, and refuse the leader."""
+        return not self.space.is_full or self.is_leader
 
     @property
     def is_unreplayed(self) -> bool:
@@ -399,11 +405,12 @@ class Replica:
     def last_contact(self) -> float:
         """Return the seconds since the last message from the leader. 0 on the leader itself.
 
-        While the disk is full, messages of the leader do not update the state, and do not count.
+        While the disk is full or hangs, messages of the leader do not update the state, and do not count.
         """
         if self.is_leader:
             return 0.0
-        return max(self.space.full_seconds, runtime.monotonic() - max(self._raft.leader_contact, self._started_at))
+        silent_seconds = runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
+        return max(self.space.full_seconds, self._writer.hanging_seconds, silent_seconds)
 
     async def wait_for_leadership_change(self, timeout: float) -> None:
         """Wait until the known leader changes or this server becomes a ready leader, but at most `timeout` seconds."""
@@ -762,8 +769,7 @@ class Replica:
         if self._stopped:
             return
         try:
-            if not self.is_frozen:
-                # Otherwise this server would start elections that it cannot finish, and no longer accept the leader.
+            if self._may_tick:
                 self._raft.tick(runtime.monotonic())
             self._proposals.propose_to(self._raft)
             self._barriers.start_round(self._raft)
@@ -786,7 +792,7 @@ class Replica:
         Most iterations postpone the deadline. The running timer is then kept, because waking up too early costs less than
         creating a new timer each time.
         """
-        deadline = self._raft.deadline() if not self.is_frozen else math.inf
+        deadline = self._raft.deadline() if self._may_tick else math.inf
         if self._timer is not None:
             if self._timer_at <= deadline:
                 return
@@ -1132,6 +1138,13 @@ class Replica:
                 # There is no other voter. If the transfer fails later, Raft ends the leadership itself.
                 pass
         self._schedule()
+
+    def _on_disk_hang(self) -> None:
+        if self.is_frozen and not self._stopped:
+            self._fire_all_watches()
+            if (seconds := self._writer.hanging_seconds) % 60 == 10:
+                text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
+                self._log.warning(text, extra=fields(seconds=seconds))
 
     def _fire_all_watches(self) -> None:
         """End all blocking queries and invalidate all cached responses, because the state no longer follows the log."""
