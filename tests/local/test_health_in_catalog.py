@@ -312,7 +312,7 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
         match rng.randrange(6):
             case 0 | 1:
                 local.add_service(
-                    service(name, f"{name}{rng.randrange(2)}", status, port=port, token="t"), replace_existing_checks=True
+                    service(name, rng.choice([name, "a", "b"]), status, port=port, token="t"), replace_existing_checks=True
                 )
             case 2 if local.has_service(name):
                 local.remove_service(name)

@@ -47,7 +47,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 class CatalogView(msgspec.Struct):
     """Expected content of the catalog for this node: the last full read plus all updates since.
 
-    A record is None if its content is unknown because an update failed. All records are normalized.
+    A record is None if its content is unknown. After a failed update, a check is `mark_uncertain`. All records are normalized.
     """
 
     node: Node | None = None
@@ -121,6 +121,11 @@ def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
     """Return whether the catalog may show a better status than the agent. `remote` is None if it is missing or unknown."""
     status = remote.status if remote is not None and fold(remote.service_id) == fold(local.service_id) else PASSING
     return local.status not in (PASSING, status) and status in (PASSING, WARNING)
+
+
+def mark_uncertain(check: HealthCheck) -> HealthCheck:
+    """Return what to assume after an update without a reply: the check belongs to its service, passes, and is outdated."""
+    return msgspec.structs.replace(check, status=PASSING, notes=f"uncertain: {check.notes}")
 
 
 def is_other_instance(local: NodeService, remote: NodeService | None) -> bool:

@@ -58,6 +58,7 @@ from .diff import (
     hides_failure,
     is_in_catalog,
     is_other_instance,
+    mark_uncertain,
     normalize_check,
     normalize_service,
     plan_sync,
@@ -462,6 +463,9 @@ class Syncer:
             plan = self._plan()
         if moved := [check_id for check_id in plan.register_checks if self._has_moved(check_id)]:
             await self._run_all(self._release_moved_check(check_id) for check_id in moved)
+            if any(map(self._has_moved, moved)):
+                # The next registration would take the check from an instance that still needs it.
+                self._raise_first_error()
             plan = self._plan()
         try:
             if plan:
@@ -513,7 +517,7 @@ class Syncer:
 
     def _is_misleading(self, service_id: str) -> bool:
         """Return whether the catalog may have an instance that the agent no longer has, or that fails."""
-        entry, remote = self._local.service_entries.get(service_id), self._catalog.services[service_id]
+        entry, remote = self._local.service_entries.get(service_id), self._catalog.services.get(service_id)
         if entry is None:
             return fold(service_id) != CONSUL_SERVICE
         return remote is None or is_other_instance(entry.service, remote) or self._hides_failure(service_id)
@@ -555,7 +559,7 @@ class Syncer:
         if remote is None:
             return
         service_id = remote.service_id
-        if service_id and (not self._local.has_service(service_id) or self._hides_failure(service_id)):
+        if service_id and self._is_misleading(service_id):
             await self._deregister_service(service_id)
         else:
             await self._deregister_check(check_id)
@@ -651,7 +655,7 @@ class Syncer:
             self._catalog.services[service.id] = service if is_accepted else None
             self._tokens_of_services[service.id] = token
         for check in checks:
-            self._catalog.checks[check.check_id] = check if is_accepted else None
+            self._catalog.checks[check.check_id] = check if is_accepted else mark_uncertain(check)
             self._tokens_of_checks[check.check_id] = token
             self._cancel_deferral(check.check_id)
         if with_node and is_accepted:
