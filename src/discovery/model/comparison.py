@@ -45,7 +45,7 @@ class RepairRequest(Request, frozen=True, kw_only=True):
     node: str = always(str)
 
 
-class DigestRequest(Record, frozen=True, kw_only=True):
+class DigestRequest(Request, frozen=True, kw_only=True):
     """Request of the leader about the state after the log entry `raft_index`. `cluster_id` proves that a server sends it."""
 
     raft_index: int = 0
