@@ -1,11 +1,13 @@
-"""Agent process whose writes wait while the file in the first argument exists. In virtual time, use `virtual_disks`."""
+"""Agent process whose writes of the log and of snapshots wait while the file in the first argument exists."""
 
 import runpy
 import sys
+import threading
 import time
 from pathlib import Path
 
 from discovery.storage.disk import Disk, use_disk
+from discovery.storage.files import SNAPSHOTS
 
 
 class StalledDisk(Disk):
@@ -13,8 +15,9 @@ class StalledDisk(Disk):
         self._marker = marker
 
     def admit_write(self, path: Path, size: int) -> None:
-        # Other files are written on the event loop.
-        while "raft" in path.parts and self._marker.exists():
+        # The agent must be able to start, and other files are written on the event loop.
+        is_replicated = threading.current_thread().name == "raft-log" or SNAPSHOTS in path.parts
+        while is_replicated and self._marker.exists():
             time.sleep(0.01)
 
 
