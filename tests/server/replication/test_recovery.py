@@ -401,7 +401,7 @@ KNOWN = Configuration((Server(ServerId("a"), Address("x:1")), Server(ServerId("b
         ('[{"id": "a", "address": "x:1"}, {"id": "a", "address": "x:2"}]', "unique"),
         ('[{"id": "a", "address": "x:1"}, {"id": "b", "address": "x:1"}]', "unique"),
         ('["x:3"]', "unknown address x:3"),
-        ('["\udcff"]', "invalid start byte"),
+        ('["\udcff"]', "Invalid UTF-8"),
         ('[{"x": ' + "[" * 100_000, "recursion"),
     ],
 )
