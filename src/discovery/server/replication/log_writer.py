@@ -50,7 +50,7 @@ class LogWriter:
         self.on_writable: Job = _do_nothing
         self.on_hang: Job = _do_nothing
         self._is_full = False
-        self._is_watched = False
+        self._timer: asyncio.TimerHandle | None = None
         self._job_seconds = 0
         """Whole seconds for which the present job has run, as `_watch` has counted them."""
         self._worker = runtime.current().start_worker("raft-log")
@@ -81,9 +81,8 @@ class LogWriter:
 
     def _watch(self) -> None:
         """Count a second of the present job. One timer serves all jobs, because there are thousands in a second."""
-        self._is_watched = self._running and not self._stopped
-        if self._is_watched:
-            self._loop.call_later(1, self._watch)
+        self._timer = self._loop.call_later(1, self._watch) if self._running and not self._stopped else None
+        if self._timer is not None:
             self._job_seconds += 1
             if self.hanging_seconds and not self._is_full:
                 self.on_hang()
@@ -91,9 +90,8 @@ class LogWriter:
     def _start(self) -> None:
         if self._running or self._stopped:
             return
-        if not self._is_watched:
-            self._is_watched = True
-            self._loop.call_later(1, self._watch)
+        if self._timer is None:
+            self._timer = self._loop.call_later(1, self._watch)
         if self._queued and self._overtaking_jobs < _MAX_OVERTAKING_JOBS:
             self._running = True
             self._overtaking_jobs += bool(self._deferred)
