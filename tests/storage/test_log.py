@@ -1,5 +1,8 @@
 """The stored log returns entries, term and vote as they were written."""
 
+import sqlite3
+import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -7,6 +10,7 @@ import pytest
 from discovery.model.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import Entry, EntryKind, HardState
+from discovery.storage import checkpoints
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch
 from discovery.storage.log import COMPACTION_STEP, COMPACTION_STEP_BYTES
 from tests.storage.rig import SERVER, entries, entry, meta, open_log, read_log
@@ -128,6 +132,24 @@ def test_log_can_be_closed_twice(tmp_path: Path) -> None:
     store = open_log(tmp_path)
     store.close()
     store.close()
+
+
+def test_background_checkpoint_never_follows_another_without_a_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a concurrent commit can meet SQLite's WAL-reset bug."""
+    events: list[str] = []
+    original = checkpoints.checkpoint
+
+    def checkpoint(database: sqlite3.Connection) -> None:
+        events.append("w" if threading.current_thread() is threading.main_thread() else "b")
+        original(database)
+
+    monkeypatch.setattr(checkpoints, "checkpoint", checkpoint)
+    with closing(open_log(tmp_path)) as store:
+        for index in range(1, 9):
+            store.append([entry(index, 1, bytes(checkpoints.THRESHOLD_BYTES))], None)
+            store._checkpointer.wait()
+            events.append(" ")
+    assert "".join(events).split() == ["b", "b", "wb", "b", "wb", "b", "wb", "b"]
 
 
 def test_checkpoints_limit_the_write_ahead_log(tmp_path: Path) -> None:

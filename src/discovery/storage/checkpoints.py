@@ -3,7 +3,11 @@
 SQLite would otherwise do this in a commit, which would then take as long as writing all the pages. The thread uses its own
 connection. Afterwards the writer copies the few remaining pages, and SQLite restarts the write-ahead log.
 
-Source: https://www.sqlite.org/wal.html (passive checkpoints do not block writers, and writers do not block them).
+A checkpoint in the thread begins only after a commit that has followed the previous checkpoint. If nothing were left to copy, a
+concurrent commit could restart the write-ahead log, and SQLite before 3.51.3 would then never copy some of the new pages.
+
+Source: https://www.sqlite.org/wal.html (passive checkpoints do not block writers, and writers do not block them; "The WAL-Reset
+Bug").
 """
 
 from __future__ import annotations
@@ -23,15 +27,15 @@ class Checkpointer:
 
     def __init__(self, path: Path) -> None:
         self._database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-        self._written = 0
+        self._written = self._passes = 0
         self._error: sqlite3.Error | None = None
         self._thread: threading.Thread | None = None
 
     def record_write(self, size: int) -> None:
         """Count `size` written bytes, and start the thread if there are enough."""
         self._written += size
-        if self._written >= THRESHOLD_BYTES and self._thread is None:
-            self._written = 0
+        if (self._passes or self._written >= THRESHOLD_BYTES) and self._thread is None:
+            self._written = self._written if self._passes else 0
             self._thread = threading.Thread(target=self._run, name="raft-checkpoint", daemon=True)
             self._thread.start()
 
@@ -40,7 +44,7 @@ class Checkpointer:
         return self._thread is not None and not self._thread.is_alive()
 
     def finish(self, writer: sqlite3.Connection) -> None:
-        """Copy the remaining pages.
+        """Copy the remaining pages after the last pass. After another one, the next `record_write` starts the thread again.
 
         Raise `sqlite3.Error`, also for an error in the thread: after a failed fsync, a retry proves nothing.
         """
@@ -48,7 +52,9 @@ class Checkpointer:
         error, self._error = self._error, None
         if error is not None:
             raise error
-        checkpoint(writer)
+        self._passes = (self._passes + 1) % PASSES
+        if not self._passes:
+            checkpoint(writer)
 
     def wait(self) -> None:
         """Wait for the thread. No other one starts before `record_write`."""
@@ -61,8 +67,7 @@ class Checkpointer:
 
     def _run(self) -> None:
         try:
-            for _ in range(PASSES):
-                checkpoint(self._database)
+            checkpoint(self._database)
         except sqlite3.Error as error:
             self._error = error
 

@@ -510,6 +510,7 @@ class LogStore:
         try:
             if self._database.in_transaction:
                 self._database.execute("ROLLBACK")
+            self._checkpointer.wait()
             checkpoint(self._database)
         except sqlite3.Error as error:
             if error.sqlite_errorcode not in _NO_SPACE_ERRORS:
