@@ -365,6 +365,25 @@ def test_early_registration_is_synced_with_first_server() -> None:
     simulate(scenario())
 
 
+def test_agent_that_was_failed_notices_a_late_deregistration_and_then_calms_down() -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        async with Agent(catalog) as agent:
+            agent.local.add_service(ServiceSpec(name="web"))
+            await run_ready_tasks()
+            catalog.checks["serfHealth"] = HealthCheck(check_id="serfHealth", status="critical", modify_index=7)
+            agent.syncer.request_full_sync(stagger=False)
+            await run_ready_tasks()
+            catalog.services.clear()
+            await asyncio.sleep(6)
+            assert set(catalog.services) == {"web"}
+            catalog.clear_calls()
+            await asyncio.sleep(30)
+            assert catalog.calls == []
+
+    simulate(scenario())
+
+
 def test_failed_full_sync_is_retried_soon() -> None:
     async def scenario() -> None:
         catalog = Catalog()

@@ -148,6 +148,8 @@ class Syncer:
         self._dirty = False
         self._full_sync_at = 0.0
         self._confirm_until = 0.0
+        self._failed_at = 0
+        """Index of the last failure of this node that a full sync has found."""
         self._pauses = 0
         self._failures = 0
         self._has_synced = False
@@ -337,6 +339,9 @@ class Syncer:
             raise
         if failed_at:
             self._local.discard_restored_results()
+        if failed_at not in (0, self._failed_at):
+            # A new leader that has not heard of this node's return deregisters it.
+            self._failed_at, self._confirm_until = failed_at, asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
         missing = FoldedDict((key, None) for key in self._local.service_entries if key not in self._catalog.services)
         for key, entry in self._local.service_entries.items():
             if (remote := self._catalog.services.get(key)) is not None and fold(remote.service) == fold(entry.service.service):
