@@ -1,6 +1,7 @@
 """Leadership of the main group and of ranges leaves a nearly full or slow disk, and does not move back and forth."""
 
 import random
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -169,6 +170,21 @@ def test_follower_with_hanging_disk_stops_answering_from_its_old_state(cluster: 
     write_for(2, leader, "third")
     leader.kill()
     assert hanging.http("GET", "/v1/kv/?keys&stale") == ["key", "new", "third"]
+
+
+def test_server_whose_disk_hangs_during_its_rebuild_does_not_hold_requests(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 3, flags=["-hcl=acl { enabled = true }"])) as cluster:
+        leader, server = cluster.leader(), cluster.followers()[0]
+        write_for(2, leader)
+        server.kill()
+        shutil.rmtree(server.data_dir / "raft")
+        disk_of(server).slow(1)
+        server.start()
+        until(server.leader, "contact with the leader")
+        disk_of(server).hang()
+        write_for(8, leader)
+        status, _, body = server.status_of("PUT", "/v1/agent/reload")
+        assert (status, b"use another server" in body) == (500, True)
 
 
 def test_former_leader_that_is_elected_again_leaves_again(cluster: Cluster) -> None:

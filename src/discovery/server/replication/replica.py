@@ -537,8 +537,13 @@ class Replica:
             await waiter
 
     async def finish_replay(self) -> None:
-        """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`."""
+        """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`.
+
+        Raises `NoLeader` if it makes no progress. A server without a vote never forgets its leader, and a disk can hang.
+        """
         while (self.is_recovering or (self.replaying and self._has_unapplied())) and not self._stopped:
+            if not (self._raft.installing or self._has_unapplied()) and self.last_contact() > self.timings.election_timeout:
+                raise NoLeader("this server lacks part of its state, and receives or stores no entries; use another server")
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
         await self.finish_entry()
 
