@@ -15,7 +15,7 @@ import pytest
 from tests.transport.certificates import Authority
 from tests.wire.test_archive import make_archive, member
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, running
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 
 MAX_GROWTH_BYTES = 64 << 20
 
@@ -107,3 +107,22 @@ def reset_peak_memory(agent: Agent) -> int:
 
 def run_snapshot(agent: Agent, action: str, file: Path) -> None:
     subprocess.run([sys.executable, "-m", "discovery", "snapshot", action, f"-http-addr={agent.address}:8500", file], check=True)
+
+
+def test_watcher_that_missed_a_restore_gets_the_lower_index(tmp_path: Path) -> None:
+    def register(port: int) -> None:
+        instance = {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "web", "Port": port}}
+        leader.http("PUT", "/v1/catalog/register", instance)
+
+    with running(Cluster(tmp_path, 2, clients=1)) as own:
+        leader, path = own.leader(), "/v1/health/service/web"
+        register(1)
+        archive = leader.status_of("GET", "/v1/snapshot")[2]
+        register(2)
+        index = leader.http("GET", path)[0]["Service"]["ModifyIndex"]
+        leader.http("PUT", "/v1/snapshot", archive)
+        for agent in own.agents:
+            until(lambda agent=agent: agent.http("GET", f"{path}?stale")[0]["Service"]["Port"] == 1, "the restore")  # type: ignore[misc]
+            for mode in ("", "stale&", "consistent&", "cached&"):
+                (entry,) = agent.http("GET", f"{path}?{mode}index={index}&wait=10m")
+                assert entry["Service"]["Port"] == 1

@@ -300,7 +300,8 @@ class Views:
             stack.callback(_stop_waiting, view)
             while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
                 now, until = runtime.monotonic(), deadline
-                if self._can_answer(view, request, identity):
+                # Only a server can tell whether a higher index is from before a restore.
+                if self._can_answer(view, request, identity) and view.index >= min_index:
                     unusable_since = math.inf
                     is_over = now >= deadline and view.index == min_index and not view.key.datacenter
                     if view.index > min_index or is_over:

@@ -24,6 +24,7 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
+from discovery.model.query import reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, keep_running, runtime, start_task
 from discovery.telemetry import fields
@@ -40,6 +41,7 @@ REMOTE_WAIT_NS: Final = 30 * 10**9
 """Duration of a refresh from another datacenter, which does not report every change of permissions."""
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _DEFAULT_WAIT_SECONDS: Final = 300.0
+_CATCH_UP_SECONDS: Final = 2.0
 
 
 class CachedReply(msgspec.Struct, frozen=True):
@@ -123,10 +125,16 @@ class ReadCache:
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
-            await _wait_for_index(entry, request)
+            started, is_behind = self._clock(), await _wait_for_index(entry, request)
             age = None
             if entry.is_dropped or await self._find_key(method, query) != key:
                 return None
+            if is_behind:
+                # Only a server can tell whether the higher index is from before a restore.
+                rest = msgspec.structs.replace(
+                    query, min_query_index=request.min_query_index, max_query_time=request.max_query_time
+                )
+                return CachedReply(await self.delegate.call(method, reduce_wait(rest, self._clock() - started)), None)
         level = "stale" if request.allow_stale else "leader"
         return CachedReply(msgspec.structs.replace(entry.reply, consistency_level=level), age)
 
@@ -231,13 +239,24 @@ def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
     return method.encode() + msgspec.json.encode(request, order="deterministic")
 
 
-async def _wait_for_index(entry: _Entry, request: QueryOptions) -> None:
-    """Wait until the reply has a newer index than the request, or a lower one than before: a restore can decrease it."""
+async def _wait_for_index(entry: _Entry, request: QueryOptions) -> bool:
+    """Wait until the reply has a newer index than the request, or a lower one than before: a restore can decrease it.
+
+    Return True before the end of the wait if the reply does not even reach the index of the request within a short time.
+    """
     previous_index = entry.reply.index
     wait_seconds = request.max_query_time / 1e9 if request.max_query_time > 0 else _DEFAULT_WAIT_SECONDS
-    try:
+
+    async def wait_until_above(index: int) -> None:
+        while not entry.is_dropped and index >= entry.reply.index >= previous_index:
+            await entry.changed.wait()
+
+    with suppress(TimeoutError):
         async with asyncio.timeout(wait_seconds):
-            while not entry.is_dropped and request.min_query_index >= entry.reply.index >= previous_index:
-                await entry.changed.wait()
-    except TimeoutError:
-        pass
+            try:
+                async with asyncio.timeout(_CATCH_UP_SECONDS):
+                    await wait_until_above(request.min_query_index - 1)
+            except TimeoutError:
+                return True
+            await wait_until_above(request.min_query_index)
+    return False

@@ -3,13 +3,14 @@
 The wait is 5 minutes by default and at most 10. A random time of up to a sixteenth is added, so that clients do not return all at
 once. After the wait, the client gets the unchanged result. Source: Consul's documentation of blocking queries.
 
-If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards.
+If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards. A query
+that arrives later with an index of the replaced state returns after a short wait, so that a client that keeps it does not spin.
 """
 
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from discovery.model.query import QueryResult, Topic, draw_wait
 from discovery.model.requests import QueryOptions
@@ -18,6 +19,8 @@ from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
 
 T = TypeVar("T")
+
+_REPLACED_INDEX_SECONDS: Final = 1.0
 
 
 async def _no_wait() -> None:
@@ -82,6 +85,8 @@ class BlockingQueries:
             return result
         loop = asyncio.get_running_loop()
         deadline = self.deadline(loop.time(), wait)
+        if result.index < min_index <= self._store.feed.started_at:
+            deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         watches = self._store.watches
         restores = watches.restores
         self.waiting += 1
