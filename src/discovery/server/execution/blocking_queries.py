@@ -3,8 +3,8 @@
 The wait is 5 minutes by default and at most 10. A random time of up to a sixteenth is added, so that clients do not return all at
 once. After the wait, the client gets the unchanged result. Source: Consul's documentation of blocking queries.
 
-If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards. A query
-that arrives later with an index of the replaced state returns after a short wait, so that a client that keeps it does not spin.
+If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards. A
+later query with an index of the replaced state returns after a short wait, so that a client that keeps its index does not spin.
 """
 
 import asyncio
