@@ -293,6 +293,25 @@ def test_moved_check_does_not_keep_result_of_other_service() -> None:
     simulate(scenario())
 
 
+@pytest.mark.parametrize("can_read", [True, False])
+def test_service_that_is_always_rejected_does_not_keep_the_node_in_maintenance(can_read: bool) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        servers.can_read = can_read
+        servers.refuse = lambda _, request: RemoteError("too large") if "huge" in repr(request) else None
+        async with run_agent(servers) as local:
+            local.add_service(service("web"))
+            local.add_service(service("db", tags=["huge"]))
+            local.set_node_maintenance(True, "")
+            await settle()
+            assert servers.healthy() == set()
+            local.set_node_maintenance(False, "")
+            await asyncio.sleep(120)
+            assert servers.healthy() == {"web"}
+
+    simulate(scenario())
+
+
 def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> None:
     """Requests fail before or after they take effect. Each registration has a port of its own."""
 

@@ -86,6 +86,8 @@ _WAIT_BURST: Final = 100
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
+_MAX_REJECTED_SYNCS: Final = 5
+"""Full syncs in a row that can read but not write, after which a failed registration no longer delays other updates."""
 _NOT_REGISTERED_ERRORS: Final = ("Unknown service", "Unknown check")
 
 
@@ -141,8 +143,8 @@ class Syncer:
         """Updates that ACLs have denied since the last full sync, by subject and token."""
         self._errors: list[DiscoveryError] = []
         """Other errors of the running push."""
-        self._are_errors_permanent = False
-        """Whether the last full sync could read but not write. Until then, an error may be due to an election or an outage."""
+        self._rejected_syncs = 0
+        """Full syncs in a row that could read but not write. Without one, an error may be due to an election or an outage."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
         self._wake = asyncio.Event()
         self._dirty = False
@@ -331,7 +333,7 @@ class Syncer:
                 view, failed_at = await self._read_catalog(allow_stale=False)
             self._catalog = view
         except DiscoveryError as error:
-            self._are_errors_permanent = False
+            self._rejected_syncs = 0
             if is_refusal(error):
                 # The tokens of the services may still be valid.
                 self._add_unreadable()
@@ -352,7 +354,7 @@ class Syncer:
         try:
             await self._push()
         finally:
-            self._are_errors_permanent = bool(self._errors)
+            self._rejected_syncs = self._rejected_syncs + 1 if self._errors else 0
         if failed_at:
             self._on_synced_while_failed(failed_at)
 
@@ -525,7 +527,9 @@ class Syncer:
         entry, remote = self._local.service_entries.get(service_id), self._catalog.services.get(service_id)
         if entry is None:
             return fold(service_id) != CONSUL_SERVICE
-        return remote is None or is_other_instance(entry.service, remote) or self._hides_failure(service_id)
+        # A registration that the servers always reject must not keep the other instances out of lookups for ever.
+        is_unknown = remote is None and self._rejected_syncs < _MAX_REJECTED_SYNCS
+        return is_unknown or is_other_instance(entry.service, remote) or self._hides_failure(service_id)
 
     async def _run_all(self, pushes: Iterable[Awaitable[bool | None]]) -> list[bool | None]:
         """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if a whole batch fails."""
@@ -610,7 +614,7 @@ class Syncer:
         remote = self._catalog.services.get(service_id)
         if remote == service and all(accepted):
             return
-        if len(self._errors) > known_errors and not self._are_errors_permanent:
+        if len(self._errors) > known_errors and not self._rejected_syncs:
             return
         if self._hides_failure(service_id) or is_other_instance(service, remote):
             await self._withdraw(service_id, may_return=remote == service)
@@ -635,7 +639,7 @@ class Syncer:
         for token in dict.fromkeys((self._choose_token(entry), self._tokens.node_token)):
             if await self._register(token, None, [check]) or not hides_failure(check, self._catalog.checks.get(check_id)):
                 return True
-            if len(self._errors) > known_errors and not self._are_errors_permanent:
+            if len(self._errors) > known_errors and not self._rejected_syncs:
                 self._raise_first_error()
         return False
 
