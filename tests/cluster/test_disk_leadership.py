@@ -172,6 +172,18 @@ def test_follower_with_hanging_disk_stops_answering_from_its_old_state(cluster: 
     assert hanging.http("GET", "/v1/kv/?keys&stale") == ["key", "new", "third"]
 
 
+def test_blocking_query_at_follower_with_hanging_disk_waits(cluster: Cluster) -> None:
+    leader, hanging = cluster.leader(), cluster.followers()[0]
+    write_for(2, leader)
+    disk_of(hanging).hang()
+    write_for(7, leader)
+    index = leader.http("GET", "/v1/kv/key")[0]["ModifyIndex"]
+    started = current_back_end().now()
+    hanging.http("GET", f"/v1/kv/key?index={index}&wait=5s")
+    assert current_back_end().now() - started >= 4.9
+    disk_of(hanging).heal()
+
+
 def test_server_whose_disk_hangs_during_its_rebuild_does_not_hold_requests(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 3, flags=["-hcl=acl { enabled = true }"])) as cluster:
         leader, server = cluster.leader(), cluster.followers()[0]

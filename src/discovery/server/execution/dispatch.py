@@ -415,6 +415,8 @@ class Dispatcher:
             except NoLeader:
                 # The own state is old, but all that is left.
                 pass
+        if self._replica.is_frozen:
+            self._replica.has_outdated_readers = True
         return await self._execute(self._read, method, request, "stale")
 
     def _never_had_leader(self) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from discovery.storage.errors import DiskFull
 from discovery.tasks import runtime
 
-_HANG_SECONDS: Final = 5
+HANG_SECONDS: Final = 5
 _RETRY_SECONDS: Final = 0.5
 """Pause before a write to a full disk is repeated."""
 _MAX_OVERTAKING_JOBS: Final = 4
@@ -76,8 +76,8 @@ class LogWriter:
 
     @property
     def hanging_seconds(self) -> int:
-        """Time for which the present job has run, if that is at least `_HANG_SECONDS`. Otherwise 0."""
-        return self._job_seconds if self._job_seconds >= _HANG_SECONDS else 0
+        """Time for which the present job has run, if that is at least `HANG_SECONDS`. Otherwise 0."""
+        return self._job_seconds if self._job_seconds >= HANG_SECONDS else 0
 
     def _watch(self) -> None:
         """Count a second of the present job. One timer serves all jobs, because there are thousands in a second."""

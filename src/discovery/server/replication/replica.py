@@ -53,7 +53,7 @@ from discovery.telemetry.delays import Delays
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
 from .log_retention import MAX_SHRINK_COPY, AppliedEntries, compute_trailing_limit
-from .log_writer import LogWriter
+from .log_writer import HANG_SECONDS, LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
@@ -188,6 +188,8 @@ class Replica:
         writer.on_full = self._on_disk_full
         writer.on_writable = self._on_disk_writable
         writer.on_hang = self._on_disk_hang
+        self.has_outdated_readers = False
+        """Whether queries or caches may depend on a state that a hanging disk has frozen."""
         self.space = space
         self._store = store
         store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
@@ -1145,9 +1147,14 @@ class Replica:
         self._schedule()
 
     def _on_disk_hang(self) -> None:
+        seconds = self._writer.hanging_seconds
+        self.has_outdated_readers |= seconds == HANG_SECONDS
         if self.is_frozen and not self._stopped:
-            self._fire_all_watches()
-            if (seconds := self._writer.hanging_seconds) % 60 == 10:
+            if self.has_outdated_readers:
+                # Not each second: this also ends the blocking queries that were forwarded to the leader.
+                self.has_outdated_readers = False
+                self._fire_all_watches()
+            if seconds % 60 == 10:
                 text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
                 self._log.warning(text, extra=fields(seconds=seconds))
 
