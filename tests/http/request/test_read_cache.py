@@ -266,3 +266,15 @@ async def test_oldest_reply_leaves_a_full_cache() -> None:
     for number in (*range(MAX_ENTRIES + 1), 1, 0):
         await cache.get_simple(method, r.PreparedQueryExecuteRequest(query_id_or_name=str(number)))
     assert [request.query_id_or_name for _, request in delegate.calls[-2:]] == [str(MAX_ENTRIES), "0"]
+
+
+def test_query_that_is_ahead_of_the_cache_keeps_waiting_while_no_server_replies() -> None:
+    async def scenario(source: Source) -> None:
+        await source.read()
+        await run_ready_tasks()
+        source.delegate.replies[methods.HEALTH_SERVICE_NODES] = NoLeader()
+        started = asyncio.get_running_loop().time()
+        assert await source.read(min_query_index=9, max_query_time=20 * SECOND) == "first for a"
+        assert asyncio.get_running_loop().time() - started == pytest.approx(20)
+
+    run_with_source(scenario)

@@ -125,16 +125,22 @@ class ReadCache:
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
-            started, is_behind = self._clock(), await _wait_for_index(entry, request)
-            age = None
-            if entry.is_dropped or await self._find_key(method, query) != key:
-                return None
-            if is_behind:
+            started, age = self._clock(), None
+            is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
+            if is_behind and await self._find_key(method, query) == key:
                 # Only a server can tell whether the higher index is from before a restore.
                 rest = msgspec.structs.replace(
                     query, min_query_index=request.min_query_index, max_query_time=request.max_query_time
                 )
-                return CachedReply(await self.delegate.call(method, reduce_wait(rest, self._clock() - started)), None)
+                try:
+                    return CachedReply(await self.delegate.call(method, reduce_wait(rest, self._clock() - started)), None)
+                except DiscoveryError as error:
+                    if is_refusal(error):
+                        raise
+                # The cache has to outlast an outage of the servers.
+                await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
+            if entry.is_dropped or await self._find_key(method, query) != key:
+                return None
         level = "stale" if request.allow_stale else "leader"
         return CachedReply(msgspec.structs.replace(entry.reply, consistency_level=level), age)
 
@@ -239,10 +245,10 @@ def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
     return method.encode() + msgspec.json.encode(request, order="deterministic")
 
 
-async def _wait_for_index(entry: _Entry, request: QueryOptions) -> bool:
+async def _wait_for_index(entry: _Entry, request: QueryOptions, catch_up_seconds: float | None) -> bool:
     """Wait until the reply has a newer index than the request, or a lower one than before: a restore can decrease it.
 
-    Return True before the end of the wait if the reply does not even reach the index of the request within a short time.
+    Return True before the end of the wait if the reply does not even reach the index of the request in `catch_up_seconds`.
     """
     previous_index = entry.reply.index
     wait_seconds = request.max_query_time / 1e9 if request.max_query_time > 0 else _DEFAULT_WAIT_SECONDS
@@ -254,7 +260,7 @@ async def _wait_for_index(entry: _Entry, request: QueryOptions) -> bool:
     with suppress(TimeoutError):
         async with asyncio.timeout(wait_seconds):
             try:
-                async with asyncio.timeout(_CATCH_UP_SECONDS):
+                async with asyncio.timeout(catch_up_seconds):
                     await wait_until_above(request.min_query_index - 1)
             except TimeoutError:
                 return True
