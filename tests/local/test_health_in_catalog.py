@@ -228,6 +228,20 @@ def test_rejected_update_withdraws_instance_and_blocks_no_other() -> None:
     simulate(scenario())
 
 
+def test_instance_is_withdrawn_if_its_new_port_is_always_rejected() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        servers.refuse = lambda _, request: RemoteError("too large") if "huge" in repr(request) else None
+        async with run_agent(servers) as local:
+            local.add_service(service("web", port=80))
+            await settle()
+            local.add_service(service("web", port=81, tags=["huge"]))
+            await asyncio.sleep(10)
+            assert servers.healthy() == set()
+
+    simulate(scenario())
+
+
 def test_refused_service_is_never_deregistered() -> None:
     async def scenario() -> None:
         servers = Servers()

@@ -603,7 +603,7 @@ class Syncer:
         for each in entries:
             if self._is_outdated(each.check):
                 by_token.setdefault(self._choose_token(each), []).append(each.check)
-        if self._catalog.services.get(service_id) != service:
+        if (previous := self._catalog.services.get(service_id)) != service:
             # Send all checks, because the view may be out of date. A token that may write the service may write them too.
             if await self._register(token, service, [each.check for each in entries], with_node=with_node):
                 return
@@ -616,7 +616,7 @@ class Syncer:
             return
         if len(self._errors) > known_errors and not self._rejected_syncs:
             return
-        if self._hides_failure(service_id) or is_other_instance(service, remote):
+        if self._hides_failure(service_id) or is_other_instance(service, remote or previous):
             await self._withdraw(service_id, may_return=remote == service)
 
     async def _withdraw(self, service_id: str, *, may_return: bool) -> None:
