@@ -181,7 +181,7 @@ class Services(Part):
             "port": service.port,
             "checks": checks,
             "tags": [str(service.port)],
-            "meta": {"stage": service.stage} if service.stage else {},
+            "meta": ({"stage": service.stage} if service.stage else {}) | ({"team": "a"} if service.port % 3 else {}),
             "enable_tag_override": service.has_tag_override,
         }
 
