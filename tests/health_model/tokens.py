@@ -10,6 +10,8 @@ from .steps import operation
 
 _RULES: Final = 'key_prefix "" { policy = "write" } agent_prefix "" { policy = "read" }'
 _REVOCATION_SECONDS: Final = 1.0
+_LAG_SECONDS: Final = 5.0
+"""Further time for a follower with a slow disk or link. As in Consul, it refuses a token until it has applied its creation."""
 _WITH_BAD_SERVER_SECONDS: Final = 38.0
 """`acl.token_ttl` and 7 s for a server that does not reply, and the usual second."""
 
@@ -96,7 +98,8 @@ class Tokens(Part):
         """Check that a new token works in every group."""
         created = self.fleet.call(machine, "PUT", "/v1/acl/token", {"Policies": [{"Name": "global-management"}]})
         self.fleet.sleep(_REVOCATION_SECONDS)
-        self._check(_Token(created["SecretID"], created["AccessorID"], ""), [machine])
+        token = _Token(created["SecretID"], created["AccessorID"], "")
+        self.fleet.retry(lambda: self._check(token, [machine]), _LAG_SECONDS)
 
     def describe_state(self, machine: Machine) -> dict[str, bool | None]:
         return {token.secret: token.is_valid for token in self._tokens}
