@@ -69,6 +69,16 @@ def test_range_leaves_a_paused_server_and_refuses_a_deleted_token(cluster: Range
     until(lambda: "server does not confirm tokens" in paused.log(), "the log of the process")
 
 
+def test_replica_on_a_machine_that_cannot_connect_stops_serving(cluster: RangeCluster) -> None:
+    server = next(each for each in cluster.followers() if each is not cluster.find_range_leader(PREFIX))
+    warnings = server.log().count("server does not confirm tokens")
+    current_links().cut(server, cluster.agents, both_ways=False)
+    try:
+        until(lambda: server.log().count("server does not confirm tokens") > warnings, "the replica to stop serving")
+    finally:
+        current_links().heal_all()
+
+
 def test_killed_process_changes_no_file_and_is_restarted(cluster: RangeCluster) -> None:
     server = cluster.find_range_leader(PREFIX)
     (process,), files = list_children(server), read_files(server.data_dir)
