@@ -47,8 +47,7 @@ def wait_until_healthy(cluster: Cluster) -> None:
 
     marker = str(sum(len(server.log()) for server in cluster.servers)).encode()
     until(lambda: cluster.leader().put("marker", marker), "a write")
-    for server in cluster.servers:
-        until(lambda server=server: server.get("marker", "&stale") == marker, "the write to arrive")  # type: ignore[misc]
+    until(lambda: all(server.get("marker", "&stale") == marker for server in cluster.servers), "the write to arrive")
     until(is_healthy, "all servers to vote", 60)
 
 
@@ -121,8 +120,7 @@ def test_recovery_combines_the_intact_entries_of_all_servers(cluster: Cluster, t
     if has_started:
         for server in cluster.servers:
             server.start()
-        for server in cluster.servers:
-            until(lambda server=server: b"operator recover" in server.status_of("GET", "/v1/kv/k00")[2], "advice")  # type: ignore[misc]
+        until(lambda: all(b"operator recover" in each.status_of("GET", "/v1/kv/k00")[2] for each in cluster.servers), "advice")
         stop(*cluster.servers)
     first, *others = cluster.servers
     copies = [shutil.copytree(each.data_dir, tmp_path / f"copy-of-{each.name}") for each in others]

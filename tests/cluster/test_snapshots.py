@@ -121,8 +121,8 @@ def test_watcher_that_missed_a_restore_gets_the_lower_index(tmp_path: Path) -> N
         register(2)
         index = leader.http("GET", path)[0]["Service"]["ModifyIndex"]
         leader.http("PUT", "/v1/snapshot", archive)
+        until(lambda: all(each.http("GET", f"{path}?stale")[0]["Service"]["Port"] == 1 for each in own.agents), "the restore")
         for agent in own.agents:
-            until(lambda agent=agent: agent.http("GET", f"{path}?stale")[0]["Service"]["Port"] == 1, "the restore")  # type: ignore[misc]
             for mode in ("", "stale&", "consistent&", "cached&"):
                 (entry,) = agent.http("GET", f"{path}?{mode}index={index}&wait=10m")
                 assert entry["Service"]["Port"] == 1

@@ -163,7 +163,11 @@ class Operators(Part):
         fleet.has_had_outage = False
 
     def wait_until_healthy(self) -> None:
-        self.fleet.retry(lambda: (self._check_members(), self._check_voters()), HEALING_SECONDS)  # type: ignore[func-returns-value]
+        self.fleet.retry(self._check_healthy, HEALING_SECONDS)
+
+    def _check_healthy(self) -> None:
+        self._check_members()
+        self._check_voters()
 
     def _check_members(self) -> None:
         expected = sorted(machine.name for machine in self.fleet.list_running())
@@ -179,8 +183,7 @@ class Operators(Part):
         assert (voters, len(health["Servers"])) == (expected, len(expected)), f"not exactly {self.fleet.servers} vote: {health}"
 
     def check_converged(self) -> None:
-        self._check_members()
-        self._check_voters()
+        self._check_healthy()
         fleet, first = self.fleet, self.fleet.servers[0]
         listed = {entry["Node"]["Node"] for entry in fleet.call(first, "GET", "/v1/health/service/consul?passing")}
         names = {server.name for server in fleet.servers}

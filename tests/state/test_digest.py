@@ -14,6 +14,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.state.digest import compute_digests
+from discovery.state.features import import_state
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
 from tests.features.etcd.state.helpers import RandomOperations, command, finish
@@ -73,8 +74,8 @@ def reload(store: StateStore) -> StateStore:
 
 def do_local_work(store: StateStore, block: Sequence[c.Command]) -> None:
     """Do what only some servers do between two entries: load features, try commands, and drop outdated records."""
-    for section in SCHEMA.owners:
-        store._database.find_owner(section)  # type: ignore[arg-type]
+    for feature in SCHEMA.owners.values():
+        store.feature(import_state(feature))
     for each in block:
         if isinstance(each, c.Register):
             store.is_registered(each.request)
