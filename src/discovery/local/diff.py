@@ -47,7 +47,8 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 class CatalogView(msgspec.Struct):
     """Expected content of the catalog for this node: the last full read plus all updates since.
 
-    A record is None if its content is unknown. After a failed update, a check is `mark_uncertain`. All records are normalized.
+    A record is None if its content is unknown. `as_uncertain` stands for a check whose update failed.
+    All records are normalized.
     """
 
     node: Node | None = None
@@ -123,7 +124,7 @@ def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
     return local.status not in (PASSING, status) and status in (PASSING, WARNING)
 
 
-def mark_uncertain(check: HealthCheck) -> HealthCheck:
+def as_uncertain(check: HealthCheck) -> HealthCheck:
     """Return what to assume after an update without a reply: the check belongs to its service, passes, and is outdated."""
     return msgspec.structs.replace(check, status=PASSING, notes=f"uncertain: {check.notes}")
 

@@ -55,10 +55,10 @@ from .diff import (
     CatalogView,
     NodeIdentity,
     SyncPlan,
+    as_uncertain,
     hides_failure,
     is_in_catalog,
     is_other_instance,
-    mark_uncertain,
     normalize_check,
     normalize_service,
     plan_sync,
@@ -664,7 +664,7 @@ class Syncer:
             self._catalog.services[service.id] = service if is_accepted else None
             self._tokens_of_services[service.id] = token
         for check in checks:
-            self._catalog.checks[check.check_id] = check if is_accepted else mark_uncertain(check)
+            self._catalog.checks[check.check_id] = check if is_accepted else as_uncertain(check)
             self._tokens_of_checks[check.check_id] = token
             self._cancel_deferral(check.check_id)
         if with_node and is_accepted:

@@ -52,7 +52,7 @@ class LogWriter:
         self._is_full = False
         self._timer: asyncio.TimerHandle | None = None
         self._job_seconds = 0
-        """Whole seconds for which the present job has run, as `_watch` has counted them."""
+        """Whole seconds for which the present job has run, as `_count_second` has counted them."""
         self._worker = runtime.current().start_worker("raft-log")
 
     def submit(self, job: Job, done: Job) -> None:
@@ -79,9 +79,9 @@ class LogWriter:
         """Time for which the present job has run, if that is at least `HANG_SECONDS`. Otherwise 0."""
         return self._job_seconds if self._job_seconds >= HANG_SECONDS else 0
 
-    def _watch(self) -> None:
+    def _count_second(self) -> None:
         """Count a second of the present job. One timer serves all jobs, because there are thousands in a second."""
-        self._timer = self._loop.call_later(1, self._watch) if self._running and not self._stopped else None
+        self._timer = self._loop.call_later(1, self._count_second) if self._running and not self._stopped else None
         if self._timer is not None:
             self._job_seconds += 1
             if self.hanging_seconds and not self._is_full:
@@ -91,7 +91,7 @@ class LogWriter:
         if self._running or self._stopped:
             return
         if self._timer is None:
-            self._timer = self._loop.call_later(1, self._watch)
+            self._timer = self._loop.call_later(1, self._count_second)
         if self._queued and self._overtaking_jobs < _MAX_OVERTAKING_JOBS:
             self._running = True
             self._overtaking_jobs += bool(self._deferred)

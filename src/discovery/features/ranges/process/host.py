@@ -95,7 +95,7 @@ class ReplicaHost:
             read=self._read_permissions,
             wait=partial(self.call_main, methods.ACL_PERMISSIONS),
         )
-        self.server_check = ServerCheck(self._link, self.groups, self.identities, self._list_peers, self._hears)
+        self.server_check = ServerCheck(self._link, self.groups, self.identities, self._list_peers, self._has_heard_from)
         self._views = Views(self._tasks)
         self._port = Port(
             self._replicas,
@@ -129,7 +129,7 @@ class ReplicaHost:
     def _list_peers(self) -> list[Address]:
         return [address for each in self._replicas.values() for address in each.group.map_other_voters()]
 
-    def _hears(self, peer: Address, seconds: float) -> bool:
+    def _has_heard_from(self, peer: Address, seconds: float) -> bool:
         voters = ((each.group, each.group.map_other_voters().get(peer)) for each in self._replicas.values())
         return any(voter is not None and group.replica.seconds_since_contact(voter) < seconds for group, voter in voters)
 

@@ -26,7 +26,7 @@ _READ_SECONDS: Final = 2.0
 class ServerCheck:
     """Keeps `freshness` up to date. `list_peers` returns the other processes of the ranges that this process holds.
 
-    `hears` returns whether a Raft message has come from such a process within some seconds.
+    `has_heard_from` returns whether a Raft message has come from such a process within some seconds.
     """
 
     def __init__(
@@ -35,13 +35,13 @@ class ServerCheck:
         groups: GroupClient,
         identities: ClientIdentityResolver,
         list_peers: Callable[[], Iterable[Address]],
-        hears: Callable[[Address, float], bool],
+        has_heard_from: Callable[[Address, float], bool],
     ) -> None:
         self._link = link
         self._groups = groups
         self._identities = identities
         self._list_peers = list_peers
-        self._hears = hears
+        self._has_heard_from = has_heard_from
         self._asked: set[Address] = set()
         self.freshness = Freshness()
         self.is_outdated = asyncio.Event()
@@ -83,7 +83,7 @@ class ServerCheck:
             self.freshness.record(peer, started - age, runtime.monotonic())
             self._update()
         await asyncio.sleep(CHECK_SECONDS)
-        if age is None and self._hears(peer, CHECK_SECONDS):
+        if age is None and self._has_heard_from(peer, CHECK_SECONDS):
             # The peer runs, so it is this machine that cannot open connections. It could never learn of a fresher server.
             self.freshness.record(peer, started, runtime.monotonic())
         self._asked.remove(peer)
