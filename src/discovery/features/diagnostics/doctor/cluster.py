@@ -10,6 +10,7 @@ from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.capabilities import is_unavailable
+from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.errors import RequestFailed
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.server_members import is_read_replica
@@ -21,7 +22,6 @@ from .target import Target
 _CHECK_JOIN: Final = (
     "Start the servers. Check that retry_join names them, and that all agents have the same encrypt and datacenter."
 )
-_STATUSES: Final = ("agrees", "differs", "unknown")
 
 
 def check_members(target: Target) -> Findings:
@@ -118,13 +118,16 @@ def _check_states(target: Target) -> Findings:
         if error.status == 404 or is_unavailable(RequestFailed(error.text)):
             return
         raise
-    names = {status: [each["Node"] for each in comparison["Servers"] if each["Status"] == status] for status in _STATUSES}
-    if differing := names["differs"]:
+    names = {
+        status: [each["Node"] for each in comparison["Servers"] if each["Status"] == status]
+        for status in (AGREES, DIFFERS, UNKNOWN)
+    }
+    if differing := names[DIFFERS]:
         text = f"The state of {format_names(differing)} differed from that of other servers at {comparison['Time']}."
         yield Finding(Level.ERROR, text, advise_repair(differing, has_majority=comparison["HasMajority"]))
-    elif len(names["agrees"]) > 1:
-        yield Finding(Level.OK, f"{format_names(names['agrees'])} had the same state at {comparison['Time']}.")
-    if unknown := names["unknown"]:
+    elif len(names[AGREES]) > 1:
+        yield Finding(Level.OK, f"{format_names(names[AGREES])} had the same state at {comparison['Time']}.")
+    if unknown := names[UNKNOWN]:
         action = '"discovery operator state compare" tries again, and gives the reason.'
         yield Finding(Level.SKIPPED, f"The state of {format_names(unknown)} was not compared.", action)
 
