@@ -18,8 +18,10 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.model.requests import KeyRequest
+from discovery.raft.messages import InstallSnapshot
 from discovery.server.replication import log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import LONG_LIST, StateLost
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
@@ -168,6 +170,18 @@ async def test_malformed_metadata_is_refused(tmp_path: Path, metadata: bytes) ->
     async with start_cluster(tmp_path, 1) as cluster:
         with pytest.raises(SnapshotRefused, match="malformed metadata"):
             cluster.nodes[0].server.raft_node.snapshots.receive("leader", metadata)
+
+
+async def test_refusal_after_the_transfer_is_no_internal_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = cluster.nodes[0].server
+        await server.raft_node.snapshots.take()
+        assert server.replica.snapshot is not None
+        of_old_term = InstallSnapshot(ServerId("former leader"), server.replica.server_id, 0, server.replica.snapshot)
+        for chunks, error in ((list(server.store.capture().chunks()), replica.MessageRefused), ([b"?" * 64], InvalidSnapshot)):
+            with pytest.raises(error):
+                await server.raft_node.snapshots.install(of_old_term, mock.Mock(read_chunks=chunks.copy))
+        assert "internal error" not in caplog.text
 
 
 async def test_damaged_snapshot_is_replaced_before_sending(tmp_path: Path) -> None:

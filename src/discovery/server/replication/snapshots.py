@@ -15,8 +15,9 @@ import msgspec
 
 from discovery.model.errors import RequestFailed
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
-from discovery.state.snapshot import Snapshot
+from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, verify_snapshot
+from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
 from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps, runtime
 from discovery.telemetry import Metrics, fields
@@ -24,7 +25,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
 from .log_retention import LastSnapshot, StateSize, can_save_space, is_mostly_deleted
-from .replica import Replica
+from .replica import MessageRefused, Replica
 
 _CHUNK_PAUSE: Final = 0.001
 """Seconds. About the time it takes to encode a chunk."""
@@ -308,7 +309,8 @@ class Snapshots:
         Raises `CorruptSnapshot`, `InvalidSnapshot`, `MessageRefused` and `OSError`. The state is unchanged then.
         """
         self._require_no_installation()
-        self._installation = self._tasks.spawn(self._verify_and_install(header, receiver))
+        expected = (CorruptSnapshot, InvalidSnapshot, MessageRefused, OSError)
+        self._installation = self._tasks.spawn(self._verify_and_install(header, receiver), expected=expected)
         try:
             await self._installation
         finally:
