@@ -42,6 +42,8 @@ class Servers(Catalog):
         self.can_read = True
         self.history: list[set[str]] = []
         """Result of `healthy` after each write."""
+        self.healthy_ports: set[int] = set()
+        """Ports of the instances that were healthy after any write."""
 
     def healthy(self) -> set[str]:
         store = self.harness.store
@@ -78,6 +80,8 @@ class Servers(Catalog):
         if isinstance(result, DiscoveryError):
             raise result
         self.history.append(self.healthy())
+        found = self.harness.store.catalog_reads.node_services(NODE).value
+        self.healthy_ports.update(found.services[key].port for key in self.history[-1] if found and found.services)
         return r.Empty()
 
 
@@ -297,6 +301,48 @@ def test_reload_that_moves_checks_makes_nothing_healthy(files: list[ServiceSpec]
     simulate(scenario())
 
 
+MOVES: dict[str, tuple[str, Callable[[LocalState], None]]] = {
+    "to the service": ("", lambda local: local.add_check(CheckSpec(name="x", service_id="web", ttl=TTL))),
+    "to a new port": ("", lambda local: local.add_service(service("web", "x", port=81))),
+    "to the node": ("web", lambda local: local.add_check(CheckSpec(name="x", ttl=TTL))),
+}
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_failing_check_that_moves_between_node_and_service_reveals_no_instance(move: str) -> None:
+    async def scenario() -> None:
+        servers, (owner, apply) = Servers(), MOVES[move]
+        async with run_agent(servers, TokenSlots(agent="agent", default="t")) as local:
+            local.add_service(ServiceSpec(name="web", port=80))
+            local.add_check(CheckSpec(name="x", service_id=owner, ttl=TTL))
+            await settle()
+            servers.healthy_ports.clear()
+            apply(local)
+            await settle()
+            assert servers.healthy_ports == ({81} if move == "to a new port" else set())
+            local.update_ttl("x", "passing", "")
+            await settle()
+            assert servers.healthy() == {"web"}
+
+    simulate(scenario())
+
+
+def test_passing_check_moves_without_interruption() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers, TokenSlots(agent="agent", default="t")) as local:
+            local.add_service(ServiceSpec(name="web", port=80))
+            local.add_check(CheckSpec(name="x", ttl=TTL, status="passing"))
+            await settle()
+            servers.history.clear()
+            local.add_service(service("web", "x", port=81))
+            await settle()
+            assert servers.history
+            assert all(servers.history)
+
+    simulate(scenario())
+
+
 def test_moved_check_does_not_keep_result_of_other_service() -> None:
     async def scenario() -> None:
         async with run_agent(Servers()) as local:
@@ -334,8 +380,6 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
             chance = rng.random()
             if chance > 0.2:
                 super()._apply(command)
-                found = self.harness.store.catalog_reads.node_services(NODE).value
-                shown.update(found.services[key].port for key in self.healthy() if found and found.services)
             if chance < 0.4:
                 raise RemoteError("leadership lost")
             return r.Empty()
@@ -345,7 +389,8 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
         match rng.randrange(6):
             case 0 | 1:
                 local.add_service(
-                    service(name, rng.choice([name, "a", "b"]), status, port=port, token="t"), replace_existing_checks=True
+                    service(name, rng.choice([name, "a", "b", "node"]), status, port=port, token="t"),
+                    replace_existing_checks=True,
                 )
             case 2 if local.has_service(name):
                 local.remove_service(name)
@@ -356,7 +401,8 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
                 local.update_ttl("node", status, "")
 
     async def scenario() -> None:
-        async with run_agent(Unreliable()) as local:
+        servers = Unreliable()
+        async with run_agent(servers) as local:
             healthy: set[int] = set()
             for port in range(1, 30):
                 change(local, port)
@@ -364,10 +410,10 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
                 healthy |= {entry.service.port for key, entry in local.service_entries.items() if not failing & {"", key}}
                 if rng.random() < 0.6:
                     await asyncio.sleep(rng.choice([0.01, 0.01, 20]))
-                assert shown <= healthy, f"seed {seed}"
+                assert servers.healthy_ports <= healthy, f"seed {seed}"
 
     for seed in range(300):
-        rng, shown = random.Random(seed), set[int]()
+        rng = random.Random(seed)
         simulate(scenario())
 
 

@@ -11,6 +11,7 @@ Source: Consul documentation, "anti-entropy".
 """
 
 from collections.abc import Collection, Mapping, MutableMapping
+from typing import Final
 
 import msgspec
 
@@ -30,6 +31,8 @@ from discovery.model.records import (
 )
 
 from .entries import CheckEntry, ServiceEntry
+
+_UNCERTAIN: Final = "uncertain: "
 
 
 class NodeIdentity(msgspec.Struct, frozen=True):
@@ -126,7 +129,12 @@ def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
 
 def as_uncertain(check: HealthCheck) -> HealthCheck:
     """Return what to assume after an update without a reply: the check belongs to its service, passes, and is outdated."""
-    return msgspec.structs.replace(check, status=PASSING, notes=f"uncertain: {check.notes}")
+    return msgspec.structs.replace(check, status=PASSING, notes=_UNCERTAIN + check.notes)
+
+
+def may_fail(remote: HealthCheck) -> bool:
+    """Return whether a check of the view may keep instances out of lookups."""
+    return remote.status != PASSING or remote.notes.startswith(_UNCERTAIN)
 
 
 def is_other_instance(local: NodeService, remote: NodeService | None) -> bool:

@@ -59,6 +59,7 @@ from .diff import (
     hides_failure,
     is_in_catalog,
     is_other_instance,
+    may_fail,
     normalize_check,
     normalize_service,
     plan_sync,
@@ -560,18 +561,22 @@ class Syncer:
         return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
 
     async def _release_moved_check(self, check_id: str) -> None:
-        """Remove a check from its previous service, for which the new token may lack the permission.
+        """Remove a check from its previous service or from the node, for which the new token may lack the permission.
 
-        Withdraw that service if it would wrongly become healthy. If it still exists, it is then registered with its checks.
+        First withdraw the instances that would wrongly become healthy. Those that still exist are then registered again.
         """
         remote = self._catalog.checks.get(check_id)
         if remote is None:
             return
-        service_id = remote.service_id
-        if service_id and self._is_misleading(service_id):
-            await self._deregister_service(service_id)
-        else:
+        covered = [remote.service_id] if remote.service_id else list(filter(self._may_deregister, self._catalog.services))
+        revealed = [key for key in covered if may_fail(remote) and (self._is_misleading(key) or self._hides_failure(""))]
+        if all(await self._run_all(map(self._deregister_service, revealed))) and check_id in self._catalog.checks:
             await self._deregister_check(check_id)
+
+    def _may_deregister(self, service_id: str) -> bool:
+        """Return whether a service of the catalog is obsolete, or was registered by this agent."""
+        is_ours = service_id in self._tokens_of_services
+        return (is_ours or not self._local.has_service(service_id)) and fold(service_id) != CONSUL_SERVICE
 
     def _may_remove_check(self, check_id: str) -> bool:
         """Return whether a check is still obsolete, and is not needed until its failing replacement is in the catalog."""
