@@ -22,7 +22,7 @@ from discovery.model import commands, methods
 from discovery.model import requests as r
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest, RemoteError
+from discovery.model.errors import DiscoveryError, InvalidRequest, OutcomeUnknown, RemoteError
 from discovery.model.identifiers import fold
 from discovery.model.records import Connect, HealthCheck, NodeService
 from tests.local.helpers import NODE, Catalog, create_local_state, create_syncer, simulate
@@ -440,6 +440,35 @@ def test_lagging_follower_does_not_hide_that_a_failure_must_be_sent() -> None:
             servers.refuse = lambda method, request: None
             await asyncio.sleep(10)
             assert servers.healthy() == set()
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("delay_seconds", [5, 20, 200])
+def test_update_that_takes_effect_late_is_soon_corrected(delay_seconds: int) -> None:
+    """A suspended server executes an update long after the agent has given up on it, and has sent a newer one."""
+
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web", status="critical", token="t"))
+            await settle()
+            servers.refuse = lambda method, request: OutcomeUnknown("rpc error making call: EOF")
+            local.update_ttl("service:web", "passing", "")
+            await settle()
+            late = servers.writes()[-1]
+            servers.refuse = lambda method, request: None
+            local.update_ttl("service:web", "critical", "")
+            await asyncio.sleep(delay_seconds)
+            await servers.call(methods.CATALOG_REGISTER, late)
+            assert servers.healthy() == {"web"}
+            await asyncio.sleep(30)
+            assert servers.healthy() == set()
+
+            await asyncio.sleep(400)
+            servers.calls.clear()
+            await asyncio.sleep(600)
+            assert sum(method == methods.HEALTH_NODE_CHECKS for _, method, _ in servers.calls) <= 10
 
     simulate(scenario())
 

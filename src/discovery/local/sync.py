@@ -74,6 +74,9 @@ _FULL_SYNC_SECONDS: Final = 60.0
 _MAX_RETRY_SECONDS: Final = 15.0
 _FIRST_RETRY_SECONDS: Final = 0.5
 """Pause after the first failure. It is short because a cluster that is starting soon has a leader. It doubles each time."""
+_LATE_UPDATE_SECONDS: Final = 300.0
+"""Time after a failed update in which full syncs are as frequent as retries. A suspended server or a slow link may still
+deliver the update, which then overwrites newer ones."""
 _JOIN_STAGGER_SECONDS: Final = 3.0
 """Longest delay of the full sync after a server has joined."""
 _CONFIRMATION_SECONDS: Final = 5.0
@@ -151,6 +154,7 @@ class Syncer:
         self._dirty = False
         self._full_sync_at = 0.0
         self._confirm_until = 0.0
+        self._late_updates_until = 0.0
         self._failed_at = 0
         """Index of the last failure of this node that a full sync has found."""
         self._pauses = 0
@@ -280,7 +284,7 @@ class Syncer:
                     if not self._has_synced:
                         _log.info("first sync with the catalog finished")
                     self._has_synced = True
-                    self._schedule_full_sync(_FULL_SYNC_SECONDS)
+                    self._schedule_full_sync(_MAX_RETRY_SECONDS if started < self._late_updates_until else _FULL_SYNC_SECONDS)
             ended.set()
             if not self._dirty:
                 # A full sync also pushes the changes that were made while it read the catalog.
@@ -774,6 +778,7 @@ class Syncer:
                 return False
             if is_registration or not any(text in error.text for text in _NOT_REGISTERED_ERRORS):
                 self._errors.append(error)
+                self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
                 return None
         _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
         return True
