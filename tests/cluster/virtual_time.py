@@ -18,6 +18,7 @@ from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
+from discovery.server.replication.raft_node import Storage
 from discovery.storage.disk import use_disk
 from discovery.tasks.runtime import Runtime, StartChild, start_process, use_runtime
 
@@ -255,7 +256,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             writes = self.disk.writes
             result = func(*args)
             if self.disk.writes > writes:
-                await self._wait_for_disk()
+                try:
+                    await self._wait_for_disk()
+                except asyncio.CancelledError:
+                    # The kernel would release the lock of a killed process.
+                    if isinstance(result, Storage):
+                        result.log_store.close()
+                    raise
             return result
 
         return self.create_task(call())
