@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import math
 import random
 import signal
 import uuid
@@ -31,6 +32,8 @@ REFUSED: Final = -1
 """Status of a request that has certainly not arrived."""
 NO_RESPONSE: Final = 0
 REQUEST_SECONDS: Final = 10.0
+_PROMOTION_SECONDS: Final = 5.0
+"""Time in which a new server is certainly not promoted."""
 
 
 class Response(NamedTuple):
@@ -177,6 +180,8 @@ class Fleet:
         self.prefixes = ["main/"]
         """Prefixes of the keys in use, one for each Raft group."""
         self.faults: list[Fault] = []
+        self.replaced_at: dict[Machine, float] = {}
+        """Start times of the new servers whose predecessors may still vote."""
         self.damaged: set[Machine] = set()
         """Servers that may lack their data or their vote, until the cluster is healthy again."""
         self.has_had_outage = True
@@ -303,7 +308,9 @@ class Fleet:
     def try_damage(self, machine: Machine) -> bool:
         """Count a server as damaged and return True, unless the damaged ones would no longer be a minority."""
         if machine.is_server:
-            if 2 * len(self.damaged | {machine}) >= self.size:
+            # After its promotion, a new server and its predecessor are two voters.
+            may_vote_twice = self.now() > self.replaced_at.get(machine, math.inf) + _PROMOTION_SECONDS
+            if may_vote_twice or 2 * len(self.damaged | {machine}) >= self.size:
                 return False
             self.damaged.add(machine)
         return True

@@ -60,6 +60,7 @@ class Operators(Part):
         new = self.fleet.add_machine(is_server=True)
         self.fleet.note(f"{new} takes the place of {old}")
         self.fleet.damaged = self.fleet.damaged - {old} | {new}
+        self.fleet.replaced_at[new] = self.fleet.now()
         self.fleet.start(new)
 
     @operation(0.5)
@@ -160,6 +161,7 @@ class Operators(Part):
         for part in fleet.parts:
             part.check_history()
         fleet.damaged.clear()
+        fleet.replaced_at.clear()
         fleet.has_had_outage = False
 
     def wait_until_healthy(self) -> None:

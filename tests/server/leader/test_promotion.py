@@ -79,6 +79,14 @@ def test_min_quorum_limits_removals() -> None:
     assert "min_quorum is 3" in decision(*servers, min_quorum=3).refusal
 
 
+def test_dead_voter_is_removed_in_the_pass_that_promotes_its_replacement() -> None:
+    """Until then, the cluster needs all three live servers."""
+    servers = [voter("a", leader=True), voter("b"), voter("c", dead=True)]
+    decided = decision(*servers, ServerStatus(id=ServerId("d"), healthy=True, stable=True), min_quorum=3)
+    assert (decided.promote, decided.remove, decided.refusal) == (("d",), ("c",), "")
+    assert decision(*servers, ServerStatus(id=ServerId("d"), healthy=True), min_quorum=3).remove == ()
+
+
 def test_dead_non_voters_are_always_removed() -> None:
     servers = [voter("a", leader=True), server("b", dead=True), server("c", dead=True)]
     assert decision(*servers).remove == ("b", "c")

@@ -54,7 +54,7 @@ def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_q
     if zones and promote:
         # The replacement must be a voter before the old voter is demoted. The next pass does that.
         demote = []
-    remove, refusal = _find_removable(servers, min_quorum) if cleanup else ([], "")
+    remove, refusal = _find_removable(servers, len(promote), min_quorum) if cleanup else ([], "")
     needed = _find_needed_replicas(servers)
     remaining = [server_id for server_id in demote if server_id not in remove and server_id not in needed]
     return Decision(tuple(promote), tuple(remaining), tuple(remove), refusal, _choose_successor(servers), needed)
@@ -74,19 +74,20 @@ def _choose_successor(servers: Sequence[ServerStatus]) -> ServerId | None:
     return next((server.id for server in servers if server.voter and server.may_vote and server.healthy), None)
 
 
-def _find_removable(servers: Sequence[ServerStatus], min_quorum: int) -> tuple[list[ServerId], str]:
+def _find_removable(servers: Sequence[ServerStatus], promoted: int, min_quorum: int) -> tuple[list[ServerId], str]:
     """Return the ids of the dead servers, or the reason why they must not be removed.
 
-    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain.
+    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain,
+    with those that are `promoted` just before. A pass later, one more failure would already have cost the majority.
     """
     dead = [server for server in servers if server.dead]
     voters = sum(server.voter for server in servers)
     dead_voters = sum(server.voter for server in dead)
     if dead_voters > (voters - 1) // 2:
         return [], f"{dead_voters} of {voters} voters are dead: only a minority can be removed safely"
-    if dead_voters and voters - dead_voters < min_quorum:
-        remaining = f"{voters - dead_voters} voters would remain, but min_quorum is {min_quorum}"
-        return [], f"{remaining}: start the dead servers again or add new ones; lower min_quorum for a smaller cluster"
+    if dead_voters and (remaining := voters + promoted - dead_voters) < min_quorum:
+        reason = f"{remaining} voters would remain, but min_quorum is {min_quorum}"
+        return [], f"{reason}: start the dead servers again or add new ones; lower min_quorum for a smaller cluster"
     return [server.id for server in dead], ""
 
 
