@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SHORT_TIMEOUTS, Cluster, running, until
+from .agents import SHORT_TIMEOUTS, Cluster, current_back_end, running, until
 
 _NEW_ID = "11111111-1111-4111-8111-111111111111"
 
@@ -25,6 +25,25 @@ def test_server_that_misses_a_restart_of_all_is_not_healthy(tmp_path: Path, min_
         second.start()
         assert "s3" in until(list_healthy, "a leader"), "a server has time to follow the others"
         until(lambda: list_healthy() == {"s1", "s2"}, "the failure of s3", 50)
+
+
+def test_absent_server_fails_in_time_under_a_leader_that_is_elected_again(tmp_path: Path) -> None:
+    """A new leader counts its election as contact with all servers."""
+    with running(Cluster(tmp_path, 3, flags=[SHORT_TIMEOUTS])) as cluster:
+        first, second, _ = cluster.servers
+        cluster.stop()
+        first.start()
+        second.start()
+        leader = until(lambda: next((each for each in (first, second) if "leadership acquired" in each.log()), None), "a leader")
+        other = second if leader is first else first
+        other.kill()
+        # Its next term begins after the time that it has given s3.
+        current_back_end().sleep(35)
+        other.start()
+        until(lambda: other.status_of("GET", "/v1/catalog/nodes?consistent")[0] == 200, "the next leader")
+        if leader.log().count("leadership acquired") < 2:
+            until(lambda: other.status_of("POST", "/v1/operator/raft/transfer-leader")[0] == 200, "the transfer")
+        until(lambda: leader.http("GET", "/v1/health/node/s3")[0]["Status"] == "critical", "the failure of s3", 40)
 
 
 def test_restored_node_of_a_rebuilt_and_failed_agent_is_not_healthy(tmp_path: Path) -> None:

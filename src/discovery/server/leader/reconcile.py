@@ -183,9 +183,12 @@ class Reconciler:
     async def _fail_absent_nodes(self, nodes: list[Node]) -> float:
         """Mark nodes without a member critical, because gossip never reports their failure. Return like `reconcile_all`."""
         now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
-        self._absent_since = {node.node: self._absent_since.get(node.node, now) for node in nodes}
+        # A new leader counts its election as contact with all servers, so contact only postpones the failure.
+        self._absent_since = {
+            node.node: now if self._has_contact(ServerId(node.id)) else self._absent_since.get(node.node, now) for node in nodes
+        }
         for node in nodes:
-            if now >= self._absent_since[node.node] + _JOIN_WAIT and not self._has_contact(ServerId(node.id)):
+            if now >= self._absent_since[node.node] + _JOIN_WAIT:
                 await self._log_refusal(node.node, self._register_failure(node.node, node.id, node.address))
         waits = (since + _JOIN_WAIT - now for since in self._absent_since.values())
         return min((seconds for seconds in waits if seconds > 0), default=math.inf)
