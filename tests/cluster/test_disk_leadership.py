@@ -199,6 +199,23 @@ def test_server_whose_disk_hangs_during_its_rebuild_does_not_hold_requests(tmp_p
         assert (status, b"use another server" in body) == (500, True)
 
 
+def test_server_whose_disk_hangs_while_it_installs_a_snapshot_does_not_hold_requests(tmp_path: Path) -> None:
+    settings = 'acl { enabled = true } raft_snapshot_threshold = 1 raft_snapshot_interval = "5s" raft_trailing_logs = 1'
+    with running(Cluster(tmp_path, 3, flags=[f"-hcl={settings}"])) as cluster:
+        leader, server = cluster.leader(), cluster.followers()[0]
+        server.kill()
+        write_for(20, leader)
+        disk_of(server).slow(1)
+        server.start()
+        until(lambda: "loading snapshot" in server.log(), "the installation")
+        disk_of(server).hang()
+        status, _, body = server.status_of("PUT", "/v1/agent/reload")
+        assert (status, b"use another server" in body) == (500, True)
+        disk_of(server).heal()
+        until(lambda: "snapshot installed" in server.log(), "the end of the installation")
+        assert server.get("key") == b"1"
+
+
 def test_former_leader_that_is_elected_again_leaves_again(cluster: Cluster) -> None:
     bad = cluster.leader()
     disk_of(bad).fill_nearly()

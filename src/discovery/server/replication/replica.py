@@ -142,6 +142,8 @@ _GROWTH_STEP_BYTES: Final = 1 << 20
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
+_MAX_REPLAY_STALL_SECONDS: Final = 7.0
+"""Longest time that a request waits for the next entry of a replay. It is the default of `rpc_hold_timeout`."""
 _REPLAY_CHECK_SECONDS: Final = 0.02
 _NO_ADDRESS: Final = Address("")
 
@@ -541,11 +543,16 @@ class Replica:
     async def finish_replay(self) -> None:
         """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`.
 
-        Raises `NoLeader` if it makes no progress. A server without a vote never forgets its leader, and a disk can hang.
+        Raises `NoLeader` if it makes no progress. A server without a vote never forgets its leader, that leader may be unable
+        to commit, and a disk can hang.
         """
+        applied, deadline = -1, math.inf
         while (self.is_recovering or (self.replaying and self._has_unapplied())) and not self._stopped:
-            if not (self._raft.installing or self._has_unapplied()) and self.last_contact() > self.timings.election_timeout:
-                raise NoLeader("this server lacks part of its state, and receives or stores no entries; use another server")
+            if applied != self._raft.applied_index:
+                applied, deadline = self._raft.applied_index, runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
+            is_waiting = not (self._raft.installing or self._has_unapplied())
+            if runtime.monotonic() > deadline or (is_waiting and self.last_contact() > self.timings.election_timeout):
+                raise NoLeader("this server lacks part of its state, and does not catch up at present; use another server")
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
         await self.finish_entry()
 
