@@ -186,6 +186,15 @@ class Keys(Part):
     # --- Checks ------------------------------------------------------------------------------------------------------
 
     def describe_state(self, machine: Machine) -> dict[str, Any]:
+        """Return the entries. Those of a range lose their holder a moment after its end, and so they do after a restore."""
+        entries = self._read_entries(machine)
+        sessions = {session["ID"] for session in self.fleet.call(machine, "GET", "/v1/session/list?consistent")}
+        for entry in entries.values():
+            if entry.get("Session") not in sessions:
+                entry.pop("Session", None)
+        return entries
+
+    def _read_entries(self, machine: Machine) -> dict[str, Any]:
         response = self.fleet.request(machine, "GET", "/v1/kv/?recurse&consistent")
         assert response.status in (200, 404), f"list of keys on {machine}: {response}"
         return {entry["Key"]: entry for entry in response.json() or ()}
@@ -211,11 +220,11 @@ class Keys(Part):
     def check_converged(self) -> None:
         assert all(request.done() for request in self._requests), "requests are still waiting"
         for machine in self.fleet.machines:
-            self.describe_state(machine)
+            self._read_entries(machine)
 
     def check_history(self) -> None:
         self._requests.clear()
-        called, entries = self.fleet.tick(), self.describe_state(self.fleet.servers[0])
+        called, entries = self.fleet.tick(), self._read_entries(self.fleet.servers[0])
         self._record(entries, called, self.fleet.tick(), is_restore=False)
         for key, values in self._values.items():
             assert is_linearizable(values), f"{key} is not linearizable, or has lost a write: {values}"
