@@ -473,6 +473,38 @@ def test_update_that_takes_effect_late_is_soon_corrected(delay_seconds: int) -> 
     simulate(scenario())
 
 
+@pytest.mark.parametrize("change", ["failure", "removal", "registration at a deleted node"])
+def test_node_check_that_improves_to_warning_follows_the_instances(change: str) -> None:
+    class WithDNS(Servers):
+        def healthy(self) -> set[str]:
+            """Return the instances that DNS has. It includes those with a warning."""
+            reads = self.harness.store.catalog_reads
+            found = reads.node_services(NODE).value
+            critical = {check.service_id for check in reads.node_checks(NODE).value if check.status == "critical"}
+            if found and found.services:
+                assert "disk" in {check.check_id for check in reads.node_checks(NODE).value}
+            return {key for key in (found and found.services) or () if not critical & {"", key}}
+
+    async def scenario() -> None:
+        servers = WithDNS()
+        async with run_agent(servers) as local:
+            local.add_check(CheckSpec(name="disk", ttl=TTL, status="critical"))
+            local.add_service(service("web"))
+            await settle()
+            if change == "failure":
+                local.update_ttl("service:web", "critical", "")
+            elif change == "removal":
+                local.remove_service("web")
+            else:
+                await servers.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=NODE))
+            local.add_service(service("db"))
+            local.update_ttl("disk", "warning", "")
+            await settle()
+            assert [each for each in servers.history if each] == [{"db"}]
+
+    simulate(scenario())
+
+
 def test_failing_node_check_precedes_new_services() -> None:
     async def scenario() -> None:
         servers = Servers()

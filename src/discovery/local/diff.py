@@ -18,6 +18,7 @@ import msgspec
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import (
     CONSUL_SERVICE,
+    CRITICAL,
     DEFAULT_WEIGHTS,
     PASSING,
     SERF_CHECK_ID,
@@ -125,6 +126,11 @@ def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
     """Return whether the catalog may show a better status than the agent. `remote` is None if it is missing or unknown."""
     status = remote.status if remote is not None and fold(remote.service_id) == fold(local.service_id) else PASSING
     return local.status not in (PASSING, status) and status in (PASSING, WARNING)
+
+
+def is_recovery(local: HealthCheck, remote: HealthCheck | None) -> bool:
+    """Return whether the update of a check may bring instances into lookups. DNS includes those with a warning."""
+    return local.status == PASSING or (local.status == WARNING and remote is not None and remote.status == CRITICAL)
 
 
 def as_uncertain(check: HealthCheck) -> HealthCheck:

@@ -59,6 +59,7 @@ from .diff import (
     hides_failure,
     is_in_catalog,
     is_other_instance,
+    is_recovery,
     may_fail,
     normalize_check,
     normalize_service,
@@ -507,7 +508,12 @@ class Syncer:
             # A service creates its node again if that was deleted from the catalog, which the view shows only later.
             failing = (key for key in self._local.check_ids_of("") if entries[key].check.status != PASSING)
             node_checks = list(dict.fromkeys((*node_checks, *failing)))
-        passing = [check_id for check_id in node_checks if entries[check_id].check.status == PASSING]
+        recovering = [key for key in node_checks if is_recovery(entries[key].check, self._catalog.checks.get(key))]
+        early = [
+            key
+            for key in node_checks
+            if key not in recovering or (plan.register_services and entries[key].check.status != PASSING)
+        ]
         changed = dict.fromkeys((*plan.register_services, *filter(None, owners.values())))
         with_node = "" if node_checks else self._choose_service_with_node(plan)
         if with_node:
@@ -515,16 +521,18 @@ class Syncer:
         if plan.register_node and self._plan().register_node:
             # An error ends the push: the name of the node may belong to another agent.
             await self._register_node()
-        if all(await self._run_all(self._update_node_check(key) for key in node_checks if key not in passing)):
+        if all(await self._run_all(self._update_node_check(key, as_critical=key in recovering) for key in early)):
             await self._run_all(self._update_instance(key) for key in changed if key != with_node)
         else:
             await self._run_all(self._withdraw(key, may_return=False) for key in list(self._local.service_entries))
         await self._run_all(self._deregister_service(key) for key in plan.deregister_services if not self._local.has_service(key))
         # Only until the next push: an update that ACLs refuse must not keep the other instances out of lookups.
         is_incomplete = bool(self._errors) or self._dirty
-        if not (passing or plan.deregister_checks) or (is_incomplete and any(map(self._is_misleading, self._catalog.services))):
+        if not (recovering or plan.deregister_checks) or (
+            is_incomplete and any(map(self._is_misleading, self._catalog.services))
+        ):
             return
-        await self._run_all(self._update_node_check(check_id) for check_id in passing)
+        await self._run_all(self._update_node_check(check_id) for check_id in recovering)
         await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
 
     def _is_misleading(self, service_id: str) -> bool:
@@ -639,12 +647,13 @@ class Syncer:
             )
             self._dirty = self._dirty or (may_return and not self._errors)
 
-    async def _update_node_check(self, check_id: str) -> bool:
+    async def _update_node_check(self, check_id: str, *, as_critical: bool = False) -> bool:
         """Push a check of the node. Return False if it fails, and the servers accept that with no token."""
         entry = self._local.check_entries.get(check_id)
         if entry is None or entry.check.service_id:
             return True
-        check, known_errors = entry.check, len(self._errors)
+        check = msgspec.structs.replace(entry.check, status=CRITICAL) if as_critical else entry.check
+        known_errors = len(self._errors)
         for token in dict.fromkeys((self._choose_token(entry), self._tokens.node_token)):
             if await self._register(token, None, [check]) or not hides_failure(check, self._catalog.checks.get(check_id)):
                 return True
