@@ -3,14 +3,17 @@
 import random
 import sqlite3
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
+from discovery.model.identifiers import ServerId
 from discovery.raft.messages import HardState
+from discovery.storage.checkpoints import checkpoint
 from discovery.storage.errors import CorruptLog, DiskFull, StorageError, StorageFailed, UnsupportedFormat
 from discovery.storage.log import LogStore
+from discovery.storage.replacement import repair_alone
 from tests.storage.rig import SERVER, crash_image, cut, entries, entry, flip_bit, open_log, read_log, small_disk, write_log
 
 WRITES = 40
@@ -56,6 +59,49 @@ def test_truncated_files_are_detected(tmp_path: Path, name: str) -> None:
         copy = crash_image(image, tmp_path / "copy")
         cut(copy / name, new_size)
         assert check_intact_or_reported(copy) == "reported", f"cut to {new_size} of {size} bytes"
+
+
+@pytest.mark.parametrize("first", [None, 3, 2], ids=["alone", "with new entry", "with replaced entry"])
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_wal_cut_after_a_checkpoint_brings_no_older_vote(tmp_path: Path, first: int | None, later_writes: int) -> None:
+    """The remaining frames hide newer pages of the database: the old vote then stands beside the newest entries."""
+    with closing(open_log(tmp_path / "log")) as store:
+        store.append(entries(1, 2), HardState(1, ""))
+    with closing(open_log(tmp_path / "log")) as store:
+        store.append([], HardState(2, ""))
+        store.append([entry(first, 2)] if first else [], HardState(3, SERVER))
+        for _ in range(later_writes):
+            store.append([entry(store.last_index + 1, 2)], None)
+        check_cuts_after_checkpoint(store, tmp_path)
+
+
+@pytest.mark.parametrize("count", [1, 200], ids=["in one page", "in further pages"])
+def test_wal_cut_after_a_checkpoint_brings_no_replaced_entry(tmp_path: Path, count: int) -> None:
+    with closing(open_log(tmp_path / "log")) as store:
+        store.append(entries(1, 2), HardState(1, ""))
+    with closing(open_log(tmp_path / "log")) as store:
+        store.append([entry(3)], None)
+        store.append(entries(3, 2 + count, 2), HardState(2, ""))
+        store.append([], HardState(3, SERVER))
+        check_cuts_after_checkpoint(store, tmp_path)
+
+
+def check_cuts_after_checkpoint(store: LogStore, tmp_path: Path) -> None:
+    """Assert that neither a start nor a repair accepts anything but the content of `store`, wherever the cut is."""
+    expected = store.load()
+    with closing(sqlite3.connect(store.path)) as database:
+        checkpoint(database)
+    image = crash_image(store.path.parent, tmp_path / "image")
+    assert read_log(crash_image(image, tmp_path / "copy")) == expected
+    for size in range(0, (image / "raft.db-wal").stat().st_size, 2000):
+        copy = crash_image(image, tmp_path / "copy")
+        cut(copy / "raft.db-wal", size)
+        # A refused start must not make the next one succeed.
+        for _ in range(2):
+            with suppress(CorruptLog):
+                assert read_log(copy) == expected, f"cut to {size} bytes"
+        if repair_alone(copy, ServerId(SERVER)):
+            assert read_log(copy) == expected, f"repaired after a cut to {size} bytes"
 
 
 @pytest.mark.parametrize("name", ["raft.db-wal", "raft.db"])

@@ -78,7 +78,7 @@ class DamagedLog:
             and has_all_numbers
             and not self._lacks_write()
             # A checkpoint may have copied frames that the write-ahead log has lost since.
-            and not self._is_newer(self._read_from_database(_STATE_ROOT))
+            and not any(self._is_newer(self._read_from_database(number)) for number in {_STATE_ROOT, *self._frames})
             and not any(self._is_newer(page) for _, page in frames)
         )
         """Whether `last_index` and `hard_state` are those of the last acknowledged write."""

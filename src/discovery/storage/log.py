@@ -7,6 +7,7 @@ everything older and reports missing or changed data, so the log never becomes s
 * The state row stores which entries must exist after the last write that did more than append. Writes that only append do not
   update it, and so change one page instead of two.
 * The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`).
+* The write-ahead log must not have older rows than the database file.
 * SQLite checks its pages, and the tables must be exactly those of `SCHEMA`. Other damage would only make a later write fail.
 
 The database reuses the pages of deleted entries. Only `shrink` returns them to the file system.
@@ -416,16 +417,17 @@ class LogStore:
             return
         if not self.path.exists():
             raise CorruptLog(self.path, None, f"the file is missing, but {acknowledged} writes were acknowledged")
-        database = sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)
-        try:
+        uri = self.path.absolute().as_uri()
+        with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as database:
             state = database.execute("SELECT writes, last_index FROM state").fetchone() or (0, 0)
             newest = database.execute("SELECT write, idx FROM entries ORDER BY idx DESC LIMIT 1").fetchone() or (0, 0)
-        finally:
-            database.close()
         writes, last = max(row for row in ((0, 0), state, newest) if all(isinstance(value, int) for value in row))
         if writes < acknowledged:
             lost = f"{acknowledged - writes} of {acknowledged} acknowledged writes are lost"
             raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was damaged, truncated or removed")
+        for (found, _), copied in zip((state, newest), _read_copied_writes(uri), strict=False):
+            if isinstance(found, int) and 0 < found < copied:
+                raise CorruptLog(self.path, None, f"the write-ahead log was truncated: its rest hides write {copied}")
 
     def _read_state(self) -> None:
         found = self.get_meta(_FORMAT) or b""
@@ -437,7 +439,7 @@ class LogStore:
         if not set(SCHEMA) <= {text for (text,) in self._database.execute("SELECT sql FROM sqlite_master")}:
             raise CorruptLog(self.path, None, "the definition of a table is invalid")
         row = self._database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
-        if row is None or list(map(type, row)) != [int, str, int, int, int, int] or compute_state_crc(*row[:5]) != row[5]:
+        if not _is_valid_state(row):
             raise CorruptLog(self.path, None, "the row with term and vote is missing or invalid")
         self._hard_state = HardState(row[0], row[1])
         self._base_index, self._last_index, self._writes = row[2:5]
@@ -549,6 +551,23 @@ def _check_header(path: Path) -> None:
         raise CorruptLog(path, None, "the file is missing or empty, but its write-ahead log is not")
     if header.startswith(b"SQLite") and header[18:] not in (b"\1", b"\2"):
         raise CorruptLog(path, None, "the header is invalid")
+
+
+def _read_copied_writes(uri: str) -> Iterator[int]:
+    """Yield the writes of the state row and of the last entry in the database file alone. An invalid row counts as 0.
+
+    If the write-ahead log is cut after a checkpoint, its remaining frames hide these newer pages.
+    """
+    # A crash during a checkpoint leaves a file that is not consistent without the write-ahead log.
+    with suppress(sqlite3.Error), closing(sqlite3.connect(f"{uri}?immutable=1", uri=True)) as database:
+        row = database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
+        yield row[4] if _is_valid_state(row) else 0
+        row = database.execute("SELECT * FROM entries ORDER BY idx DESC LIMIT 1").fetchone()
+        yield row[3] if row and _has_valid_types(row) and compute_entry_crc(*row[:5]) == row[5] else 0
+
+
+def _is_valid_state(row: tuple[int, str, int, int, int, int] | None) -> bool:
+    return row is not None and list(map(type, row)) == [int, str, int, int, int, int] and compute_state_crc(*row[:5]) == row[5]
 
 
 def _write_meta(database: sqlite3.Connection, key: str, value: bytes) -> None:
