@@ -106,6 +106,8 @@ class KVStore:
         """Sum of `entry_size`."""
         self.latest_index = MIN_INDEX
         """State index of the last change to any key."""
+        self.transferred_at = 0
+        """State index of the last `record_transfer` since this table was loaded."""
         self.graveyard = Graveyard(changes)
         self.owner: KeyOwner | None = None
         """None: the store serves all keys."""
@@ -265,7 +267,7 @@ class KVStore:
     def record_transfer(self, prefix: str) -> None:
         """Raise the index of the lists and missing keys under `prefix` to that of the current command, and wake their readers."""
         self.graveyard.trees.put(prefix)
-        self.latest_index = self._changes.index
+        self.latest_index = self.transferred_at = self._changes.index
         self._prefixes.clear()
         self._changes.transferred_trees.append((self._changes.index, prefix))
 

@@ -85,7 +85,8 @@ class BlockingQueries:
             return result
         loop = asyncio.get_running_loop()
         deadline = self.deadline(loop.time(), wait)
-        if result.index < min_index <= self._store.feed.started_at:
+        # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
+        if result.index < min_index <= max(self._store.feed.started_at, self._store.kv.transferred_at):
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         watches = self._store.watches
         restores = watches.restores
