@@ -34,8 +34,8 @@ def test_absent_server_fails_in_time_under_a_leader_that_is_elected_again(tmp_pa
         cluster.stop()
         first.start()
         second.start()
-        leader = until(lambda: next((each for each in (first, second) if "leadership acquired" in each.log()), None), "a leader")
-        other = second if leader is first else first
+        until(lambda: "leadership acquired" in first.log() + second.log(), "a leader")
+        leader, other = (first, second) if "leadership acquired" in first.log() else (second, first)
         other.kill()
         # Its next term begins after the time that it has given s3.
         current_back_end().sleep(35)

@@ -40,7 +40,10 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
         (evaluation, "_match_map_value"): lambda key, matches: lambda mapping: key not in mapping or matches(mapping[key])
     },
     "registration-ends-maintenance": {(services.LocalState, "add_service"): _replace_maintenance},
-    "new-tags-reverted": {(TagOverrides, "may_adopt"): lambda overrides, remote: remote.enable_tag_override},
+    "new-tags-reverted": {
+        (TagOverrides, "is_pending"): lambda overrides, service_id: False,
+        (TagOverrides, "may_adopt"): lambda overrides, remote: remote.enable_tag_override,
+    },
     "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _keep_former_server},

@@ -345,7 +345,7 @@ class Services(Part):
 
     def on_data_lost(self, machine: Machine) -> None:
         self.models[machine] = NodeModel(files=self.models[machine].files)
-        self.open_tags |= self.instances.keys()
+        self.open_tags |= {port for port, (node, _) in self.instances.items() if node is machine}
 
     def describe_state(self, machine: Machine) -> str:
         return self.token
