@@ -36,13 +36,10 @@ def test_absent_server_fails_in_time_under_a_leader_that_is_elected_again(tmp_pa
         second.start()
         until(lambda: "leadership acquired" in first.log() + second.log(), "a leader")
         leader, other = (first, second) if "leadership acquired" in first.log() else (second, first)
-        other.kill()
-        # Its next term begins after the time that it has given s3.
-        current_back_end().sleep(35)
-        other.start()
-        until(lambda: other.status_of("GET", "/v1/catalog/nodes?consistent")[0] == 200, "the next leader")
-        if leader.log().count("leadership acquired") < 2:
-            until(lambda: other.status_of("POST", "/v1/operator/raft/transfer-leader")[0] == 200, "the transfer")
+        # Neither term lasts for the 30 s that s3 gets, but the third one begins after them.
+        for server in (leader, other):
+            current_back_end().sleep(18)
+            server.http("POST", "/v1/operator/raft/transfer-leader")
         until(lambda: leader.http("GET", "/v1/health/node/s3")[0]["Status"] == "critical", "the failure of s3", 40)
 
 
