@@ -87,6 +87,13 @@ def test_dead_voter_is_removed_in_the_pass_that_promotes_its_replacement() -> No
     assert decision(*servers, ServerStatus(id=ServerId("d"), healthy=True), min_quorum=3).remove == ()
 
 
+def test_as_many_dead_voters_are_removed_as_min_quorum_allows() -> None:
+    servers = [voter("a", leader=True), voter("b"), voter("c"), voter("d", dead=True), voter("e", dead=True), server("f")]
+    decided = decision(*servers, min_quorum=5)
+    assert (decided.promote, decided.remove) == (("f",), ("d",))
+    assert "4 voters would remain" in decided.refusal
+
+
 def test_dead_non_voters_are_always_removed() -> None:
     servers = [voter("a", leader=True), server("b", dead=True), server("c", dead=True)]
     assert decision(*servers).remove == ("b", "c")
@@ -163,11 +170,17 @@ def test_standby_replaces_failed_voter_of_its_zone() -> None:
     assert voters_of(servers) == ["a1", "b2", "c1"]
 
 
-def test_standby_of_other_zone_replaces_failed_zone() -> None:
+def test_surplus_voter_stays_while_the_majority_needs_it() -> None:
+    others = [voter("b1", "b", healthy=False), voter("c1", "c", healthy=False)]
+    assert decision(voter("a1", "a", leader=True), voter("a2", "a"), voter("a3", "a"), *others, zones=True).demote == ()
+
+
+@pytest.mark.parametrize("cleanup", [False, True])
+def test_standby_of_other_zone_replaces_failed_zone(cleanup: bool) -> None:
     """Five servers in three zones survive the failure of a zone, and then of one more server."""
     servers = five_servers_in_three_zones()
     fail(servers, "a1", "a2")
-    run_until_stable(servers, cleanup=False)
+    run_until_stable(servers, cleanup=cleanup)
     assert voters_of(servers) == ["b1", "b2", "c1"]
 
 
@@ -193,25 +206,27 @@ def test_new_unstable_zone_does_not_count_as_failed() -> None:
     assert run_until_stable(servers) == 0
     servers["d1"] = server("d1", "d")
     run_until_stable(servers)
-    assert voters_of(servers) == ["a1", "b1", "c1", "d1"]
+    assert voters_of(servers) == ["a1", "a2", "b1", "c1", "d1"]
 
 
 def test_servers_without_zone_are_voters() -> None:
     servers = five_servers_in_three_zones()
     servers["x"] = server("x")
     run_until_stable(servers)
-    assert voters_of(servers) == ["a1", "b1", "c1", "x"]
+    assert voters_of(servers) == ["a1", "a2", "b1", "c1", "x"]
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_random_layout_converges_to_one_voter_per_live_zone(seed: int) -> None:
+def test_random_layout_converges_to_fewest_voters_that_cover_all_live_zones(seed: int) -> None:
     rng = random.Random(seed)
     zones = [f"z{number}" for number in range(rng.randint(1, 4))]
     servers = {each.name: each for each in (server(f"s{number}", rng.choice(zones)) for number in range(rng.randint(2, 7)))}
     servers["s0"] = _with(servers["s0"], leader=True, voter=True)
     run_until_stable(servers)
-    for zone in {each.zone for each in servers.values()}:
-        assert sum(each.voter for each in servers.values() if each.zone == zone) == 1, servers
+    used = {each.zone for each in servers.values()}
+    assert {each.zone for each in servers.values() if each.voter} == used, servers
+    odd = next(count for count in (3, 5) if count >= len(used))
+    assert len(voters_of(servers)) == (odd if len(servers) >= odd else len(used)), servers
     alive = [name for name, each in servers.items() if each.voter]
     victims = rng.sample(alive, (len(alive) - 1) // 2)
     if victims:
@@ -219,6 +234,8 @@ def test_random_layout_converges_to_one_voter_per_live_zone(seed: int) -> None:
         run_until_stable(servers, cleanup=rng.random() < 0.5)
         for zone in {each.zone for each in servers.values() if each.healthy}:
             assert any(each.voter and each.healthy for each in servers.values() if each.zone == zone), servers
+        if sum(each.healthy for each in servers.values()) >= 3:
+            assert failure_tolerance(servers.values()) >= 1, servers
 
 
 # --- Failure tolerance ---

@@ -1,8 +1,8 @@
 """Decisions of autopilot: which servers to promote, demote and remove. Pure functions of the observed state of the servers.
 
 Without redundancy zones, every stable server is a voter. With redundancy zones, each zone has one voter, and its other servers
-are on standby. If the voter fails, a standby of the zone replaces it. If a whole zone fails, a standby of another zone becomes a
-voter, so that the number of voters stays the same. Promotions come before demotions.
+are on standby. If the voter fails, a standby of the zone replaces it. Further standbys vote if that makes the number of voters odd
+and at least three. So one of another zone replaces a zone that fails. Promotions come before demotions.
 
 Source: Consul's documentation of autopilot and redundancy zones.
 """
@@ -54,10 +54,21 @@ def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_q
     if zones and promote:
         # The replacement must be a voter before the old voter is demoted. The next pass does that.
         demote = []
+    elif zones:
+        demote = _keep_majority(servers, demote)
     remove, refusal = _find_removable(servers, len(promote), min_quorum) if cleanup else ([], "")
     needed = _find_needed_replicas(servers)
     remaining = [server_id for server_id in demote if server_id not in remove and server_id not in needed]
     return Decision(tuple(promote), tuple(remaining), tuple(remove), refusal, _choose_successor(servers), needed)
+
+
+def _keep_majority(servers: Sequence[ServerStatus], demote: list[ServerId]) -> list[ServerId]:
+    """Return `demote`, but without the healthy voters if the others have no healthy majority."""
+    voters = [server for server in servers if server.voter]
+    healthy = {server.id for server in voters if server.healthy or server.leader}
+    leaving = healthy.intersection(demote)
+    has_majority = 2 * len(healthy - leaving) > len(voters) - len(leaving)
+    return [server_id for server_id in demote if has_majority or server_id not in leaving]
 
 
 def _find_needed_replicas(servers: Sequence[ServerStatus]) -> tuple[ServerId, ...]:
@@ -75,26 +86,25 @@ def _choose_successor(servers: Sequence[ServerStatus]) -> ServerId | None:
 
 
 def _find_removable(servers: Sequence[ServerStatus], promoted: int, min_quorum: int) -> tuple[list[ServerId], str]:
-    """Return the ids of the dead servers, or the reason why they must not be removed.
+    """Return the ids of the dead servers to remove, and the reason why others must stay.
 
     The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain,
     with those that are `promoted` just before. A pass later, one more failure would already have cost the majority.
     """
-    dead = [server for server in servers if server.dead]
     voters = sum(server.voter for server in servers)
-    dead_voters = sum(server.voter for server in dead)
-    if dead_voters > (voters - 1) // 2:
-        return [], f"{dead_voters} of {voters} voters are dead: only a minority can be removed safely"
-    if dead_voters and (remaining := voters + promoted - dead_voters) < min_quorum:
-        reason = f"{remaining} voters would remain, but min_quorum is {min_quorum}"
-        return [], f"{reason}: start the dead servers again or add new ones; lower min_quorum for a smaller cluster"
-    return [server.id for server in dead], ""
+    dead_voters = [server.id for server in servers if server.dead and server.voter]
+    if len(dead_voters) > (voters - 1) // 2:
+        return [], f"{len(dead_voters)} of {voters} voters are dead: only a minority can be removed safely"
+    staying = dead_voters[max(0, voters + promoted - min_quorum) :]
+    reason = f"{voters + promoted - len(dead_voters)} voters would remain, but min_quorum is {min_quorum}"
+    refusal = f"{reason}: start the dead servers again or add new ones; lower min_quorum for a smaller cluster"
+    return [server.id for server in servers if server.dead and server.id not in staying], refusal if staying else ""
 
 
 def _choose_zone_voters(servers: Sequence[ServerStatus]) -> set[ServerId]:
     """Return the ids of the servers that should vote.
 
-    If all servers of a zone are dead, its voter remains until a standby of another zone can replace it.
+    If all servers of a zone are dead, its voter remains while the number needs it and no standby can replace it.
     """
     voters = {server.id for server in servers if server.may_vote and not server.zone}
     members: dict[str, list[ServerStatus]] = {}
@@ -105,13 +115,14 @@ def _choose_zone_voters(servers: Sequence[ServerStatus]) -> set[ServerId]:
     standbys: list[ServerStatus] = []
     for zone in sorted(members):
         best, *others = sorted(members[zone], key=_rank)
-        if best.dead:
-            dead_voters.append(best)
-        else:
+        if not best.dead:
             voters.add(best.id)
+        elif best.voter:
+            dead_voters.append(best)
         standbys += filter(_is_usable, others)
-    replacements = sorted(standbys, key=_rank)[: len(dead_voters)]
-    return voters | {server.id for server in replacements} | {server.id for server in dead_voters[len(replacements) :]}
+    count = sum(server.id in voters and (server.voter or server.stable) for server in servers)
+    missing, spare = max(3, count | 1) - count, sorted(standbys, key=_rank) + dead_voters
+    return voters | {server.id for server in (spare[:missing] if len(spare) >= missing else dead_voters)}
 
 
 def _is_usable(server: ServerStatus) -> bool:
