@@ -100,8 +100,10 @@ class DiskSpace:
         It may use half of the free space in any case, because a snapshot is the only way to shorten the log. While writes are
         refused, it may also use half of the reserve.
         """
-        kept = int(self._required_bytes * (0.5 if self.is_low else _RECOVERY_FACTOR))
-        return max(self._free_bytes - kept, self._free_bytes // 2)
+        return self._compute_snapshot_bytes(0.5 if self.is_low else _RECOVERY_FACTOR)
+
+    def _compute_snapshot_bytes(self, kept_reserves: float) -> int:
+        return max(self._free_bytes - int(self._required_bytes * kept_reserves), self._free_bytes // 2)
 
     def measure_snapshot_space(self) -> int:
         """Return the present `snapshot_bytes`. Raises `OSError`."""
@@ -170,10 +172,12 @@ class DiskSpace:
     def check(self, command: c.Command) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
         if self.is_low and _needs_space(self._schema, command):
+            # A deletion may end the refusal before the snapshot begins.
+            snapshot_bytes = self._compute_snapshot_bytes(_RECOVERY_FACTOR)
             raise RequestFailed(
                 f"no space for new data: {self._directory} has {self._left_bytes} bytes left, expected at least "
                 f"{self._recovery_bytes}; only deletions are accepted until there is more space. The "
-                f"space of deleted data returns when the remaining data has at most {self.snapshot_bytes} bytes"
+                f"space of deleted data returns when the remaining data has at most {snapshot_bytes} bytes"
             )
 
     # --- No space ---

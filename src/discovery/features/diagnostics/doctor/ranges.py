@@ -33,7 +33,10 @@ def _check_range(row: dict[str, Any]) -> Findings:
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
     if not row["Leader"]:
         recover = 'run "discovery range recover -all", which may lose writes'
-        action = f"Start its servers: {servers}. Only if a majority will never return, {recover}."
+        action = (
+            f"Start its servers: {servers}. If they run, look in their logs for damaged replicas. "
+            f"Only if a majority is damaged or will never return, {recover}."
+        )
         yield Finding(Level.ERROR, f"{name} has no leader, so its keys are unavailable.", action)
     elif not row["Healthy"]:
         action = "Read the logs of its servers. Replicas on a failed server are replaced after ranges.repair_after."
