@@ -79,6 +79,29 @@ def test_replica_on_a_machine_that_cannot_connect_stops_serving(cluster: RangeCl
         current_links().heal_all()
 
 
+def test_stale_reads_leave_a_replica_that_reaches_only_its_callers(cluster: RangeCluster, back_end: BackEnd) -> None:
+    """Such a replica cannot tell that the others run. Each server has its turn, so one of them has the client's replica."""
+    (client,), path = cluster.clients, f"/v1/kv/{PREFIX}key?stale&raw"
+
+    def cut_off(server: Agent) -> None:
+        cluster.wait_until_healthy(PREFIX)
+        others = [each for each in cluster.servers if each is not server]
+        old = client.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "global-management"}]})
+        until(lambda: client.status_of("GET", f"{path}&token={old['SecretID']}")[0] == 200, "a read with the token")
+        current_links().cut(server, others)
+        try:
+            until(lambda: others[0].status_of("DELETE", f"/v1/acl/token/{old['AccessorID']}")[0] < 500, "the deletion")
+            assert others[0].put(PREFIX + "key", server.name.encode())
+            back_end.sleep(6)
+            assert client.exchange("GET", path)[2] == server.name.encode()
+            assert client.status_of("GET", f"{path}&token={old['SecretID']}")[0] == 403
+        finally:
+            current_links().heal_all()
+
+    for each in cluster.servers:
+        cut_off(each)
+
+
 def test_killed_process_changes_no_file_and_is_restarted(cluster: RangeCluster) -> None:
     server = cluster.find_range_leader(PREFIX)
     (process,), files = list_children(server), read_files(server.data_dir)

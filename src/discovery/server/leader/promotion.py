@@ -1,8 +1,8 @@
 """Decisions of autopilot: which servers to promote, demote and remove. Pure functions of the observed state of the servers.
 
 Without redundancy zones, every stable server is a voter. With redundancy zones, each zone has one voter, and its other servers
-are on standby. If the voter fails, a standby of the zone replaces it. Further standbys vote if that makes the number of voters odd
-and at least three. So one of another zone replaces a zone that fails. Promotions come before demotions.
+are on standby. If the voter fails, a standby of the zone replaces it. Further standbys vote if that makes the number of voters
+odd and at least three. So one of another zone replaces a zone that fails. Promotions come before demotions.
 
 Source: Consul's documentation of autopilot and redundancy zones.
 """

@@ -246,6 +246,6 @@ class RunningReplica:
 
         with suppress(TimeoutError):
             async with asyncio.timeout(PROBE_WAIT_SECONDS):
-                while not is_ready():
+                while not (is_ready() and self._replica.known_leader):
                     await self._replica.wait_for_leadership_change(PROBE_WAIT_SECONDS)
         return is_ready()

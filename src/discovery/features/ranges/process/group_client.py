@@ -3,11 +3,15 @@
 Replicas do not forward requests. The client asks all replicas of a range whether they lead, and remembers the one that does. For
 stale reads it remembers the voter that replied first. A replica that is suspended or cut off returns no error, so the client asks
 again while calls wait, and ends them if another replica has taken over.
+
+A replica that is cut off from the others cannot tell whether they still run, and goes on serving stale reads. But it replies late
+to a probe. So the client repeats its search for stale reads every few seconds, with a head start for the replica that it uses.
 """
 
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -32,6 +36,9 @@ _BLOCKING_CHECK_SECONDS: Final = 3.0
 _GIVE_UP_SECONDS: Final = 5.0
 """Time after which a call ends if no replica executes requests. Until then, its replica may only be slow."""
 _RETRY_SECONDS: Final = 0.05
+_STALE_TARGET_SECONDS: Final = 3.0
+"""Time for which stale reads use a replica without a new search."""
+_HEAD_START_SECONDS: Final = PROBE_WAIT_SECONDS / 4
 
 Probe = Callable[[Address], Awaitable[None]]
 """Returns if the process at an address executes requests. Raises `NoLeader` with the reason otherwise."""
@@ -78,7 +85,7 @@ class GroupClient:
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
         target = self._get_target(range_id, method, requests[0])
-        address, started = target.address, runtime.monotonic()
+        address, started = target.current_address, runtime.monotonic()
         if not address:
             return await replace_outcomes(
                 [None] * len(requests), {position: self.call(range_id, method, each) for position, each in enumerate(requests)}
@@ -105,7 +112,7 @@ class GroupClient:
         check_seconds = _BLOCKING_CHECK_SECONDS if is_blocking(request) else _CHECK_SECONDS
         has_failed = False
         while True:
-            if address := target.address or await target.find():
+            if address := target.current_address or await target.find():
                 started = runtime.monotonic()
                 try:
                     return await target.wait_for(send(address, bind_method(method, range_id), request), address, check_seconds)
@@ -138,7 +145,7 @@ class GroupClient:
             # Forget deleted ranges only at powers of two, or the first list over hundreds of ranges would block the agent.
             if len(self._targets).bit_count() == 1:
                 self._targets = {other: each for other, each in self._targets.items() if self._find_addresses(other[0])}
-            target = _Target(range_id, partial(self._find_addresses, range_id), partial(self._probe, *key), self._tasks)
+            target = _Target(*key, partial(self._find_addresses, range_id), partial(self._probe, *key), self._tasks)
             self._targets[key] = target
         return target
 
@@ -159,9 +166,11 @@ class _Target:
     """Replica that gets the stale reads of a range, or its other requests. `address` is empty while it is unknown."""
 
     def __init__(
-        self, range_id: int, list_addresses: Callable[[], Sequence[Address]], probe: Probe, tasks: BackgroundTasks
+        self, range_id: int, is_stale: bool, list_addresses: Callable[[], Sequence[Address]], probe: Probe, tasks: BackgroundTasks
     ) -> None:
         self._range_id = range_id
+        self._is_stale = is_stale
+        self._found_at = -math.inf
         self._list_addresses = list_addresses
         self._probe = probe
         self._tasks = tasks
@@ -174,6 +183,11 @@ class _Target:
         self._calls: dict[asyncio.Timeout, tuple[Address, float, float]] = {}
         """Waiting calls, each with its address, the time of its start, and the seconds between two checks for it."""
         self._is_checking = False
+
+    @property
+    def current_address(self) -> Address:
+        """`address`, or an empty one if the search is due again."""
+        return Address("") if self._is_stale and runtime.monotonic() > self._found_at + _STALE_TARGET_SECONDS else self.address
 
     async def find(self) -> Address:
         """Ask all replicas, and return the first that executes requests, or an empty address. Callers share one search."""
@@ -189,12 +203,19 @@ class _Target:
                 return refusal.with_traceback(None)
             return address
 
-        reasons = []
+        reasons, addresses, present = [], list(self._list_addresses()), self.address
+        probes = []
+        if self._is_stale and present in addresses:
+            addresses.remove(present)
+            probes.append(self._tasks.spawn(ask(present)))
+            await asyncio.wait(probes, timeout=_HEAD_START_SECONDS)
+            if probes[0].done() and probes[0].result() == present:
+                addresses.clear()
         # The other probes end by themselves.
-        for probe in asyncio.as_completed([self._tasks.spawn(ask(each)) for each in self._list_addresses()]):
+        for probe in asyncio.as_completed([*probes, *(self._tasks.spawn(ask(each)) for each in addresses)]):
             outcome: Address | NoLeader = await probe
             if not isinstance(outcome, NoLeader):
-                self.address = outcome
+                self.address, self._found_at = outcome, runtime.monotonic()
                 return outcome
             reasons.append(outcome.reason)
         self.address, self.failure = Address(""), "; ".join(sorted(reasons)) or "none of its replicas is known"
@@ -249,13 +270,14 @@ class _Target:
 
     async def _check(self, address: Address, now: float) -> None:
         """End the calls to `address` that have started by `now`, unless its replica still executes requests."""
-        try:
-            await self._probe(address)
-        except NoLeader:
-            if (successor := await self.find()) != address:
-                # Probes of suspended replicas take seconds, which count.
-                started_before = now if successor else min(now, runtime.monotonic() - _GIVE_UP_SECONDS)
-                for limit, (called, started, _) in list(self._calls.items()):
-                    if called == address and started <= started_before:
-                        del self._calls[limit]
-                        limit.reschedule(0)
+        if not self._is_stale:
+            with suppress(NoLeader):
+                await self._probe(address)
+                return
+        if (successor := await self.find()) != address:
+            # Probes of suspended replicas take seconds, which count.
+            started_before = now if successor else min(now, runtime.monotonic() - _GIVE_UP_SECONDS)
+            for limit, (called, started, _) in list(self._calls.items()):
+                if called == address and started <= started_before:
+                    del self._calls[limit]
+                    limit.reschedule(0)
