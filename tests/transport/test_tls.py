@@ -131,8 +131,9 @@ async def test_both_sides_log_why_a_client_certificate_is_refused(
     monkeypatch.setattr(connection, "_limited_log", RateLimitedLog(logging.getLogger()))
     async with start_tls_server(certificates.tls(certificates.server, verify_incoming=True)) as address:
         pair = getattr(certificates, certificate_name) if certificate_name else None
-        with pytest.raises(NoReply):
+        with pytest.raises(NoReply) as caught:
             await call_server(address, certificates.tls(pair, verify_outgoing=True))
+    assert not caught.value.sent
     logged = {record.message: vars(record)["fields"] for record in caplog.records}
     assert str(logged["refusing connection"]["reason"]) == reason_of_server
     assert logged["TLS connection failed"]["reason"] == reason_of_client

@@ -435,11 +435,13 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason = (str(exc) if exc else "EOF") + self._refusal_hint
+        reason, sent = (str(exc) if exc else "EOF") + self._refusal_hint, True
         if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
+            # In TLS 1.3, the client sends before the server has checked its certificate (RFC 8446, section 4.4.2.4).
+            sent = not (self._refusal_hint and any(word in exc.reason for word in ("CERTIFICATE", "UNKNOWN_CA")))
         for stream_id in list(self._streams):
-            self._fail_call(stream_id, reason)
+            self._fail_call(stream_id, reason, sent=sent)
         super().connection_lost(exc)
 
     def _check_alive(self) -> None:
@@ -449,17 +451,17 @@ class ServerConnection(MultiplexedConnection):
         else:
             super()._check_alive()
 
-    def _fail_call(self, stream_id: int, reason: str) -> None:
+    def _fail_call(self, stream_id: int, reason: str, *, sent: bool = True) -> None:
         """Remove a closed stream. If it has a call, the call raises `NoReply`."""
         stream = self._streams.pop(stream_id, None)
         if stream is None:
             return
         if reader := self._readers.pop(stream_id, None):
-            reader.fail(NoReply(self.address, sent=True, reason=reason))
+            reader.fail(NoReply(self.address, sent, reason))
         if stream_id in self._idle:
             self._idle.remove(stream_id)
         if stream.reply is not None and not stream.reply.done():
-            stream.reply.set_exception(NoReply(self.address, sent=True, reason=reason))
+            stream.reply.set_exception(NoReply(self.address, sent, reason))
 
     def _abort(self, reason: str) -> NoReply:
         """Close the connection to a server that violated the protocol, and return the error for the caller."""
