@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery.acl.settings import TokenSlots
 from discovery.local import states
@@ -501,6 +502,38 @@ def test_node_check_that_improves_to_warning_follows_the_instances(change: str) 
             local.update_ttl("disk", "warning", "")
             await settle()
             assert [each for each in servers.history if each] == [{"db"}]
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("is_changed_by_owner", [True, False])
+def test_tags_of_a_late_update_are_no_override(is_changed_by_owner: bool) -> None:
+    """But another program may return to the tags that the owner still defines."""
+
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            await settle()
+
+            def lose_reply(method: str, request: object) -> DiscoveryError | None:
+                servers.refuse = lambda method, request: None
+                if is_changed_by_owner:
+                    local.add_service(ServiceSpec(name="web", tags=["new"], enable_tag_override=True))
+                return OutcomeUnknown("EOF")
+
+            servers.refuse = lose_reply
+            servers.calls.clear()
+            local.add_service(ServiceSpec(name="web", tags=["old"], enable_tag_override=True))
+            await asyncio.sleep(31)
+            late = servers.writes()[0]
+            assert isinstance(late, r.RegisterRequest)
+            assert late.service is not None
+            if not is_changed_by_owner:
+                await servers.call(methods.CATALOG_REGISTER, replace(late, service=replace(late.service, tags=["other"])))
+            await asyncio.sleep(31)
+            await servers.call(methods.CATALOG_REGISTER, late)
+            await asyncio.sleep(31)
+            assert servers.harness.store.catalog_reads.services().value["web"] == ["new" if is_changed_by_owner else "old"]
 
     simulate(scenario())
 

@@ -285,7 +285,9 @@ class Syncer:
                     if not self._has_synced:
                         _log.info("first sync with the catalog finished")
                     self._has_synced = True
-                    self._schedule_full_sync(_MAX_RETRY_SECONDS if started < self._late_updates_until else _FULL_SYNC_SECONDS)
+                    if not (expects_late_updates := started < self._late_updates_until):
+                        self._local.tag_overrides.forget_unconfirmed()
+                    self._schedule_full_sync(_MAX_RETRY_SECONDS if expects_late_updates else _FULL_SYNC_SECONDS)
             ended.set()
             if not self._dirty:
                 # A full sync also pushes the changes that were made while it read the catalog.
@@ -672,7 +674,10 @@ class Syncer:
             checks=checks if len(checks) > 1 else None,
         )
         if service is not None:
+            defined = self._local.tag_overrides.get_defined(service.id)
             is_accepted = await self._try(request, "Service", service.id, self._metrics.acl_blocked_service_registration)
+            if is_accepted is None:
+                self._local.tag_overrides.record_unconfirmed(service, defined)
             self._local.set_refused(service.id, is_accepted is False and service.id not in self._tokens_of_services)
         else:
             is_accepted = await self._try(request, "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration)

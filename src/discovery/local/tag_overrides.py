@@ -26,6 +26,8 @@ class TagOverrides:
         self._folder = folder
         self._records = FoldedDict((saved.service_id, saved) for saved in folder.load_all())
         self._has_started = False
+        self._unconfirmed: dict[tuple[str, tuple[str, ...]], list[str] | None] = {}
+        """Owner's tags at the time of each registration without a reply, by the ID and the tags in it."""
 
     def finish_start(self, service_ids: Container[str]) -> None:
         """Remove the records of all other services. From now on, an unknown service is a new one."""
@@ -52,7 +54,21 @@ class TagOverrides:
     def may_adopt(self, remote: NodeService) -> bool:
         """Return whether the tags of a service in the catalog are newer than those of its owner."""
         saved = self._records.get(remote.id)
-        return remote.enable_tag_override if saved is None else saved.is_synced
+        if saved is None:
+            return remote.enable_tag_override
+        return saved.is_synced and self._unconfirmed.get((fold(remote.id), tuple(remote.tags)), saved.defined) == saved.defined
+
+    def get_defined(self, service_id: str) -> list[str] | None:
+        """Return the tags in the owner's definition. None if the service has no record."""
+        saved = self._records.get(service_id)
+        return None if saved is None else saved.defined
+
+    def record_unconfirmed(self, service: NodeService, defined: list[str] | None) -> None:
+        """Record a registration that may take effect after the owner has changed `defined`. Its tags are then no override."""
+        self._unconfirmed[fold(service.id), tuple(service.tags)] = defined
+
+    def forget_unconfirmed(self) -> None:
+        self._unconfirmed.clear()
 
     def record_synced(self, service: NodeService, tags: list[str]) -> None:
         """Record that the catalog has `tags` for the local `service`, and that they count."""
