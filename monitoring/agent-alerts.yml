@@ -34,6 +34,20 @@ groups:
     annotations:
       summary: Servers have different data at the same index
       description: Run "discovery operator state compare", which names the server and the command that repairs it.
+  - alert: DiscoveryPrimaryReplaced
+    expr: '{__name__=~"consul_(.+_)?replication_primary_replaced"} > 0'
+    labels:
+      severity: critical
+    annotations:
+      summary: The primary datacenter is another cluster or an empty one, so this datacenter copies nothing
+      description: Restore a backup in the primary datacenter, or see "discovery operator replication accept-primary -help".
+  - alert: DiscoveryReplicationBehind
+    expr: '{__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
+    labels:
+      severity: warning
+    annotations:
+      summary: A secondary datacenter has not copied {{ $labels.kind }} for five minutes
+      description: Run "discovery operator replication status" there, which shows the error.
   - alert: DiscoveryServerUnhealthy
     expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
       == 1'

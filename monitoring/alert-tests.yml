@@ -115,6 +115,32 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryStateDiffers",instance="bad"}'
       value: 1
+- name: DiscoveryPrimaryReplaced
+  interval: 1m
+  input_series:
+  - series: consul_host_1_replication_primary_replaced{job="discovery",instance="bad"}
+    values: 0+0x17 1+0x12
+  - series: consul_host_1_replication_primary_replaced{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryPrimaryReplaced",instance="bad"}'
+      value: 1
+- name: DiscoveryReplicationBehind
+  interval: 1m
+  input_series:
+  - series: consul_host_1_replication_lag_seconds{job="discovery",instance="bad",kind="tokens"}
+    values: 0+0x12 60+60x17
+  - series: consul_host_1_replication_lag_seconds{job="discovery",instance="good",kind="tokens"}
+    values: 64+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryReplicationBehind",instance="bad"}'
+      value: 1
 - name: DiscoveryServerUnhealthy
   interval: 1m
   input_series:

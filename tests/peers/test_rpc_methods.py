@@ -40,9 +40,9 @@ TIME: Final = r'"20\d\d-[^"]+"'
 OWN_NAMES: Final = re.compile(
     r"(AgentCommand|Etcd|History|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
     r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
-    r"ConfigEntry\.(Names|Validate)|Internal\.("
+    r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
-    r"StartRecording|TokenUse|Topology|Usage|WriteAccess)"
+    r"Origin|StartRecording|TokenUse|Topology|Usage|WriteAccess)"
 )
 """Methods that no release of Consul has."""
 LATER_NAMES: Final = {"Operator.AutopilotState", "Operator.TransferLeader", "Operator.Usage"}

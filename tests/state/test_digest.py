@@ -144,7 +144,7 @@ def test_each_lost_row_changes_the_digest_of_its_section() -> None:
                 compared.add(name)
     assert {name for name, _ in SCHEMA.sections.values()} - compared == {
         *("topics", "topic_tombstones", "key_tombstones", "tree_tombstones"),
-        *("agent_commands", "replication_source", "restore", "scope"),
+        *("agent_commands", "origin", "replication_source", "restore", "scope"),
     }
 
 

@@ -18,6 +18,7 @@ from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
+from discovery.model.replication import Origin
 from discovery.state.snapshot import read_rows
 from discovery.state.store import StateStore
 from tests.features.cases import FixedLog, collect_cases
@@ -56,7 +57,13 @@ LOG: list[list[c.Command]] = [
     [agent_commands.AgentCommandChange([], STORED)],
     [mesh.VaultCaChange(replace(AUTHORITY, provider="vault"), [mesh.CaRoot(id="root", active=True)], 10031)],
 ]
-FEATURE_LOGS: list[FixedLog] = collect_cases("FIXED_LOGS")
+ORIGIN_LOG = FixedLog(
+    "origin",
+    [[c.OriginChange(Origin(marks=["acl-1", "raft-2"]))]],
+    "b6a7517722b9fae3e22b5972c4b91fb9be5db870419eb25a858a1229d603da0c",
+    "6914905282814a9b407870234441123b2c34929b7eaea4f9ed83009b66fac516",
+)
+FEATURE_LOGS: list[FixedLog] = [ORIGIN_LOG, *collect_cases("FIXED_LOGS")]
 
 
 def digest(parts: Iterable[bytes]) -> str:

@@ -13,6 +13,8 @@ from tests.cluster.test_mesh_datacenters import (
     send,
     wait_for_same_root,
 )
+from tests.cluster.test_replaced_primary import check_copies_survive_until_the_restore
+from tests.cluster.test_replication import ACL, check_restore, run_datacenters
 
 from .releases import Release
 
@@ -25,6 +27,15 @@ def restart(agent: Agent, prefix: list[str]) -> None:
 
 def deny(agent: Agent, source: str) -> None:
     send(agent, "POST", "connect/intentions", {"SourceName": source, "DestinationName": "db", "Action": "deny"})
+
+
+def test_primary_of_the_previous_release_is_recognized_also_after_its_upgrade(tmp_path: Path, previous: Release) -> None:
+    primary, secondary = create_servers(tmp_path, ACL)
+    primary.prefix = previous.prefix
+    with run_datacenters(primary, secondary):
+        check_copies_survive_until_the_restore(primary, secondary)
+        restart(primary, [])
+        check_restore(primary, secondary)
 
 
 def test_secondary_keeps_its_services_and_denials(tmp_path: Path, previous: Release) -> None:

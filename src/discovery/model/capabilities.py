@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from . import methods as m
+from .commands import OriginChange
 from .errors import DiscoveryError, RequestFailed
 
 
@@ -34,6 +35,13 @@ DIGESTS: Final = Capability(
         m.OPERATOR_STATE_COMPARE,
         m.OPERATOR_STATE_REPAIR,
     ),
+    disposable=True,
+)
+ORIGIN: Final = Capability(
+    "origin",
+    commands=(OriginChange,),
+    methods=(m.INTERNAL_ORIGIN, m.OPERATOR_REPLICATION, m.OPERATOR_ACCEPT_PRIMARY),
+    sections=("origin",),
     disposable=True,
 )
 

@@ -14,6 +14,7 @@ import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .records import AutopilotConfig, Coordinate, to_stored_check
+from .replication import Origin
 from .requests import (
     DeregisterRequest,
     PreparedQueryRequest,
@@ -137,6 +138,12 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
     reset_index: int = 0
 
 
+class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
+    """Replacement of the marks by which the cluster of the primary datacenter is recognized."""
+
+    origin: Origin
+
+
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
 
@@ -160,6 +167,7 @@ CORE_COMMANDS: Final[tuple[type[Command], ...]] = (
     AclSet,
     AclDelete,
     AclBootstrap,
+    OriginChange,
 )
 
 

@@ -11,6 +11,7 @@ from . import acl as a
 from . import requests as r
 from .comparison import CaptureReply, ComparedServer, DigestReply, DigestRequest, RepairRequest, StateComparison
 from .records import AutopilotConfig
+from .replication import Origin, ReplicationReport
 
 Request = TypeVar("Request", bound=msgspec.Struct)
 Reply = TypeVar("Reply")
@@ -136,11 +137,14 @@ OPERATOR_SERVER_HEALTH: Final = Method("Operator.ServerHealth", r.DCSpecificRequ
 OPERATOR_STATE_COMPARISON: Final = Method("Operator.StateComparison", r.DCSpecificRequest, StateComparison)
 OPERATOR_STATE_COMPARE: Final = Method("Operator.StateCompare", r.Request, StateComparison)
 OPERATOR_STATE_REPAIR: Final = Method("Operator.StateRepair", RepairRequest, ComparedServer, write=True)
+OPERATOR_REPLICATION: Final = Method("Operator.Replication", r.DCSpecificRequest, ReplicationReport)
+OPERATOR_ACCEPT_PRIMARY: Final = Method("Operator.AcceptPrimary", r.Request, r.Empty, write=True)
+INTERNAL_ORIGIN: Final = Method("Internal.Origin", r.Request, Origin)
 ACL_TOKEN_READ: Final = Method("ACL.TokenRead", a.TokenReadRequest, a.TokenResponse, crosses_datacenters=True)
 ACL_TOKEN_SET: Final = Method("ACL.TokenSet", a.TokenSetRequest, a.AclToken, write=True)
 ACL_TOKEN_CLONE: Final = Method("ACL.TokenClone", a.TokenSetRequest, a.AclToken, write=True)
 ACL_TOKEN_DELETE: Final = Method("ACL.TokenDelete", a.TokenDeleteRequest, str, write=True)
-ACL_TOKEN_LIST: Final = Method("ACL.TokenList", a.TokenListRequest, a.TokenListResponse)
+ACL_TOKEN_LIST: Final = Method("ACL.TokenList", a.TokenListRequest, a.TokenListResponse, crosses_datacenters=True)
 ACL_TOKEN_BATCH_READ: Final = Method("ACL.TokenBatchRead", a.TokenBatchReadRequest, a.TokenBatchResponse)
 ACL_POLICY_READ: Final = Method("ACL.PolicyRead", a.PolicyReadRequest, a.PolicyResponse)
 ACL_POLICY_SET: Final = Method("ACL.PolicySet", a.PolicySetRequest, a.AclPolicy, write=True)
@@ -158,8 +162,8 @@ ACL_BOOTSTRAP_TOKENS: Final = Method("ACL.BootstrapTokens", a.BootstrapTokensReq
 ACL_REPLICATION_STATUS: Final = Method("ACL.ReplicationStatus", a.ReplicationStatusRequest, a.ReplicationStatus)
 ACL_AUTHORIZE: Final = Method("ACL.Authorize", a.AuthorizeRequest, list[a.AuthorizationResult])
 ACL_LEGACY_APPLY: Final = Method("ACL.Apply", a.LegacyApplyRequest, str, write=True)
-ACL_LEGACY_GET: Final = Method("ACL.Get", a.LegacyReadRequest, a.LegacyResponse)
-ACL_LEGACY_LIST: Final = Method("ACL.List", a.LegacyReadRequest, a.LegacyResponse)
+ACL_LEGACY_GET: Final = Method("ACL.Get", a.LegacyReadRequest, a.LegacyResponse, crosses_datacenters=True)
+ACL_LEGACY_LIST: Final = Method("ACL.List", a.LegacyReadRequest, a.LegacyResponse, crosses_datacenters=True)
 ACL_PERMISSIONS: Final = Method("Internal.Permissions", a.PermissionsRequest, a.Permissions)
 
 

@@ -7,6 +7,7 @@ import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .records import AutopilotConfig, DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
+from .replication import Origin
 
 
 class IndexRow(msgspec.Struct, frozen=True, gc=False):
@@ -65,6 +66,7 @@ CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     20: ("acl_binding_rules", BindingRule),
     21: ("acl_bootstrap", IndexRow),
     24: ("scope", ScopeRow),
+    132: ("origin", Origin),
 }
 """Name and row type of each section by its number. Features have the numbers that are missing here.
 

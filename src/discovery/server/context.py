@@ -39,7 +39,9 @@ from .execution.lock_delays import LockDelays
 from .execution.selection import Selection
 from .execution.store_reads import LongRead, StoreRead
 from .leader.access import AccessDuty
+from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot
+from .leader.primary import Primary
 from .options import ServerOptions
 from .replication.replica import Replica
 
@@ -167,6 +169,10 @@ class ServerContext(GroupContext):
     autopilot: Autopilot
     leader_link: LeaderLink
     datacenters: Datacenters
+    primary: Primary | None
+    """None in the primary datacenter."""
+    acl_replicator: AclReplicator | None
+    """None in the primary datacenter, and without ACLs."""
     tls: Tls | None
     dialer: Dialer
     rng: random.Random

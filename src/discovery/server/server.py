@@ -33,6 +33,7 @@ from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
+from .access.missing_copies import MissingCopies
 from .access.port import PortGate
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
@@ -49,6 +50,7 @@ from .endpoints import (
     kv,
     operator,
     prepared_queries,
+    replication,
     session,
     status,
 )
@@ -64,6 +66,7 @@ from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
 from .leader.duties import LeaderDuties
 from .leader.new_servers import NewServers
+from .leader.primary import Primary
 from .leader.reconcile import Reconciler
 from .leader.restores import Restores
 from .options import Gossip, ServerOptions
@@ -138,6 +141,7 @@ class Server:
 
         self.store = storage.store
         self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self._primary: Primary | None = None
         self._group = group = self._create_group(storage)
         self.raft_node, self.replica, self._tasks = group.raft_node, group.replica, group.tasks
         self.identities, self._guard, self.blocking_queries = group.identities, group.guard, group.blocking_queries
@@ -160,6 +164,8 @@ class Server:
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
         self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
+        if self.identities.missing_copies is not None:
+            self.context.on_applied.append(self.identities.missing_copies.drop_copied)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
@@ -212,8 +218,17 @@ class Server:
         )
 
     def _create_identities(self, replica: Replica) -> ServerIdentityResolver:
-        options = self._options
-        is_primary = options.access.primary_datacenter in ("", options.datacenter)
+        options, missing = self._options, None
+        if options.access.primary_datacenter not in ("", options.datacenter):
+            self._primary = Primary(
+                options=options.access,
+                replica=replica,
+                store=self.store,
+                call=self._datacenters.call,
+                metrics=self._metrics,
+                log=self._log,
+            )
+            missing = MissingCopies(self.store, self._primary.call)
         return ServerIdentityResolver(
             self.store,
             options.access,
@@ -222,7 +237,8 @@ class Server:
             uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
             is_state_outdated=self._are_tokens_outdated,
-            primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),
+            primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
+            missing_copies=missing,
         )
 
     def _create_bootstrap(self) -> Bootstrap:
@@ -305,7 +321,11 @@ class Server:
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     def _create_context(self, agent_options: Options) -> ServerContext:
-        options, members = self._options, self._gossip.members
+        options, members, replicator = self._options, self._gossip.members, None
+        if options.access.enabled and self._primary is not None:
+            replicator = AclReplicator(
+                replica=self.replica, store=self.store, options=options.access, primary=self._primary, log=self._log
+            )
         return ServerContext(
             options=options,
             agent_options=agent_options,
@@ -327,6 +347,8 @@ class Server:
             lock_delays=self._group.lock_delays,
             leader_link=self._leader_link,
             datacenters=self._datacenters,
+            primary=self._primary,
+            acl_replicator=replicator,
             tls=self._tls,
             dialer=self._dialer,
             child_processes={},
@@ -358,22 +380,16 @@ class Server:
         StateComparer(context).install()
         events.install(context, self._gossip)
         access_decisions.install(context)
+        replication.install(context)
         acl = AclService(context)
-        replicator = AclReplicator(
-            replica=self.replica,
-            store=self.store,
-            options=options.access,
-            datacenter=options.datacenter,
-            call=self._datacenters.call,
-            log=self._log,
-        )
         acl_tokens.install(acl)
         acl_policies.install(acl)
         acl_legacy.install(acl)
-        acl_system.install(acl, replicator.status)
+        acl_system.install(acl)
         if options.access.enabled:
             self.duties.add(context.access_duty.run)
-            self.duties.add(replicator.run)
+        if context.acl_replicator is not None:
+            self.duties.add(context.acl_replicator.run)
 
     def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(

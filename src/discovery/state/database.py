@@ -13,6 +13,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import AutopilotConfig
+from discovery.model.replication import Origin
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
@@ -36,6 +37,7 @@ ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
 AUTOPILOT: Final = ("autopilot",)
 _AUTOPILOT_KEY: Final = "autopilot"
+_ORIGIN_KEY: Final = "origin"
 
 
 class Autopilot:
@@ -69,6 +71,19 @@ class Autopilot:
             self.table.load({_AUTOPILOT_KEY: row})
 
 
+class StoredOrigin:
+    """Table with a single row, the marks of the primary datacenter's cluster (`server/leader/primary.py`)."""
+
+    def __init__(self, changes: Changes) -> None:
+        self.table: Table[str, Origin] = Table(changes)
+
+    def set(self, origin: Origin) -> None:
+        self.table.put(_ORIGIN_KEY, origin)
+
+    def get(self) -> Origin:
+        return self.table.rows.get(_ORIGIN_KEY, Origin())
+
+
 class Database:
     """All tables of the state.
 
@@ -91,6 +106,7 @@ class Database:
         self.sessions.on_destroy.append(partial(Catalog.fail_session_checks, weakref.proxy(self.catalog)))
         self.config_entries = ConfigEntries(changes, self.topics)
         self.autopilot = Autopilot(changes, self.topics)
+        self.origin = StoredOrigin(changes)
         self.acl = AccessControl(changes, self.topics)
         self.reads = CatalogReads(self.catalog, self.topics, self.config_entries)
         self.features: dict[type[FeatureState], FeatureState] = {}
@@ -116,6 +132,7 @@ class Database:
             "coordinates": table_section(self.coordinates.table, lambda row: (fold(row.node), row.segment)),
             "queries": table_section(self.queries.table, lambda row: row.id),
             "autopilot": Section(self.autopilot.table, self.autopilot.load),
+            "origin": table_section(self.origin.table, lambda _row: _ORIGIN_KEY),
             **self.acl.sections(),
         }
 

@@ -156,7 +156,7 @@ class StateStore:
         if self._prepare is not None:
             self._prepare(database)
         self._database = database
-        self.kv, self.sessions, self.acl = database.kv, database.sessions, database.acl
+        self.kv, self.sessions, self.acl, self.origin = database.kv, database.sessions, database.acl, database.origin
         self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
         self.queries, self.config_entries, self.autopilot = database.queries, database.config_entries, database.autopilot
         self._apply_kv = database.kv.apply
@@ -179,6 +179,7 @@ class StateStore:
             c.AclSet: database.acl.set,
             c.AclDelete: database.acl.delete,
             c.AclBootstrap: database.acl.create_first_token,
+            c.OriginChange: lambda command: database.origin.set(command.origin),
         }
 
     def feature(self, kind: type[S]) -> S:

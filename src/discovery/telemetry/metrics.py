@@ -110,6 +110,7 @@ class Metrics:
         self.raft_observer = RaftObserver()
         """A feature may replace it. It misses the events before that, such as the first election."""
         self._declare_raft()
+        self._declare_replication()
         self._declare_gossip()
         self._declare_rpc()
         self._declare_listeners()
@@ -262,6 +263,20 @@ class Metrics:
             "state.differing_servers", "Servers whose state differed from that of the others in the last comparison"
         )
         self.server_is_leader = self._gauge("server.isLeader", "1 on the leader")
+
+    def _declare_replication(self) -> None:
+        self.replication_lag: dict[tuple[str, ...], Gauge] = {}
+        """Gauges by the kind of the data. They have a value only on the leader of a secondary datacenter."""
+
+        def list_lags() -> list[tuple[tuple[str, ...], Gauge]]:
+            return [(kind, gauge) for kind, gauge in self.replication_lag.items() if gauge.has_value]
+
+        text = "Seconds since the copies were last equal to the data of the primary datacenter"
+        self._series.append(_Series("replication.lag_seconds", "gauge", text, ("kind",), list_lags))
+        self.replication_errors = self._counter_family("replication.errors", "Failed rounds of a replication", "kind")
+        self.replication_primary_replaced = self._leader_gauge(
+            "replication.primary_replaced", "1 if the primary datacenter is another cluster or an empty one"
+        )
 
     def _declare_gossip(self) -> None:
         self.serf_events = self._counter("serf.events", "User events received")

@@ -121,6 +121,22 @@ def test_comparison_of_the_states_names_a_server_that_differs(tab: Tab, cluster:
     tab.check_accessibility()
 
 
+def test_replication_line_shows_lag_errors_and_a_replaced_primary(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    reports = cluster.clients[0].http("GET", "/v1/internal/ui/servers")["Servers"]
+    rows = [("policies", 400, "ACL not found"), ("roles", 20, "ACL not found"), ("entries", 3, ""), ("roots", 41, "")]
+    replications = [{"Kind": kind, "LagSeconds": lag, "Error": error} for kind, lag, error in rows]
+    report = reports[0]["Replication"] = {"PrimaryDatacenter": "main", "IsPrimaryReplaced": False, "Replications": replications}
+    tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": reports}))
+    tab.open(cluster.clients[0], "dc1/overview/server-status")
+    expect(find_section(tab, "Replication").locator("p")).to_contain_text(
+        ["Policies and roles are up to 6 min behind main: ACL not found.", "Entries and roots matched main within the last 41 s."]
+    )
+    report["IsPrimaryReplaced"] = True
+    tab.page.reload()
+    expect(find_section(tab, "Replication").locator("p.critical")).to_contain_text("operator replication accept-primary")
+
+
 def test_servers_without_interface_report_samples_and_failed_one_is_named(cluster: Cluster) -> None:
     def read_reports() -> dict[str, Any]:
         return {each["Name"]: each for each in cluster.clients[0].http("GET", "/v1/internal/ui/servers?samples")["Servers"]}

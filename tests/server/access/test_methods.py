@@ -119,6 +119,7 @@ CASES: Final[tuple[Case, ...]] = (
     Case(methods.OPERATOR_AUTOPILOT_STATE, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_SERVER_HEALTH, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, r.AutopilotSetRequest(config=AutopilotConfig()), ("operator:write",)),
+    Case(methods.OPERATOR_REPLICATION, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_STATE_COMPARISON, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_STATE_COMPARE, r.Request(), ("operator:write",)),
     Case(methods.OPERATOR_STATE_REPAIR, RepairRequest(node="none"), ("operator:write",)),

@@ -31,11 +31,13 @@ from discovery.server import leader
 from discovery.server.access.sources import list_sources
 from discovery.server.endpoints.acl_base import summarize
 from discovery.server.leader import acl_replication
+from discovery.server.leader.copying import Replication
 from discovery.state.acl import with_hash
 from discovery.state.config_entries import without_indexes
 from discovery.state.discovery_chain import validate_chain
 from discovery.state.store import StateStore
 from discovery.tasks import Pacing
+from discovery.telemetry import Metrics
 from tests.schema import SCHEMA
 from tests.state.store_helpers import config_entry, intention, uuid
 
@@ -133,8 +135,11 @@ class Datacenters:
         self._request_made = resolve(None)
         self._task: asyncio.Task[None] | None = None
         options = AccessOptions(enabled=True, primary_datacenter="dc1", replicate_tokens=True)
+        link = SimpleNamespace(
+            name="dc1", call=self._call, add_replication=lambda copier: Replication(copier, "dc1", Metrics(), LOG)
+        )
         self.replicator = acl_replication.AclReplicator(
-            replica=cast(Any, self.log), store=secondary, options=options, datacenter="dc2", call=self._call, log=LOG
+            replica=cast(Any, self.log), store=secondary, options=options, primary=cast(Any, link), log=LOG
         )
 
     async def run_round(self, primary: StateStore) -> None:
@@ -155,7 +160,7 @@ class Datacenters:
         if task.done():
             assert isinstance(task.exception(), NoLeader)
 
-    async def _call(self, datacenter: str, method: Any, request: Any) -> Any:
+    async def _call(self, method: Any, request: Any) -> Any:
         if method in (methods.ACL_POLICY_LIST, methods.ACL_ROLE_LIST, methods.ACL_TOKEN_LIST):
             self._requests[method] = asyncio.get_running_loop().create_future()
             if not self._request_made.done():
@@ -340,8 +345,14 @@ def copy_mesh(primary: StateStore, log: Log) -> None:
     async def read(*_arguments: object) -> object:
         return primary.feature(MeshState).read_configuration().value
 
+    def add_replication(_kind: str, read_remote: Any, store: Any, _warning: str) -> object:
+        async def run_once() -> None:
+            await store(await read_remote(0))
+
+        return SimpleNamespace(run=run_once)
+
     server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2"))
-    link = SimpleNamespace(name="dc1", read=read, follow=lambda update, _warning: update(0))
+    link = SimpleNamespace(name="dc1", read=read, add_replication=add_replication)
     asyncio.run(EntryReplicator(cast(Any, server), cast(Any, link)).run())
 
 

@@ -252,6 +252,9 @@ OPERATOR: Final = Group(
         "raft": _RAFT,
         "autopilot": _AUTOPILOT,
         "state": LazyCommand("operator_state:STATE", "Compares the states of the servers, and repairs one that differs"),
+        "replication": LazyCommand(
+            "operator_replication:REPLICATION", "Shows and resumes the replication from the primary datacenter"
+        ),
         "usage": LazyCommand("operator_usage:USAGE", "Shows how much the catalog contains"),
         "recover": LazyCommand(
             "operator_recover:RECOVER",

@@ -10,6 +10,7 @@ from discovery.model.comparison import StateComparison
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import PASSING, Record
+from discovery.model.replication import ReplicationReport
 from discovery.model.requests import ChangesRequest, Empty, QueryMeta, QueryOptions
 
 MAX_RESULTS = 1000
@@ -254,6 +255,8 @@ class ServerReport(Record, frozen=True, kw_only=True):
     backup: BackupState | None = None
     comparison: StateComparison | None = None
     """Only the leader has one."""
+    replication: ReplicationReport | None = None
+    """Only the leader of a secondary datacenter has one."""
 
 
 class ServerReportsRequest(QueryOptions, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from discovery.model.comparison import ComparedServer, RepairRequest, StateCompa
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import AutopilotConfig, Record
+from discovery.model.replication import ReplicationReport
 from discovery.model.requests import (
     AutopilotSetRequest,
     AutopilotState,
@@ -82,6 +83,17 @@ async def repair_state(context: RequestContext) -> Reply:
         raise InvalidRequest("Missing ?node with the name or the ID of the server")
     request = RepairRequest(node=node, **context.request_fields())
     return context.json_reply(await context.call(methods.OPERATOR_STATE_REPAIR, request))
+
+
+@documented("Reads lag and errors of the replication from the primary datacenter.", params=COMMON, reply=ReplicationReport)
+async def read_replication_report(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(methods.OPERATOR_REPLICATION, _build_request(context)))
+
+
+@documented("Lets a secondary datacenter copy from a primary one that is another cluster.", params=COMMON)
+async def accept_primary(context: RequestContext) -> Reply:
+    await context.call(methods.OPERATOR_ACCEPT_PRIMARY, Request(**context.request_fields()))
+    return DONE
 
 
 @documented("Reads the autopilot settings.", params=(*COMMON, *CONSISTENCY), reply=AutopilotConfig)
@@ -171,6 +183,15 @@ ROUTES: Final = (
         originals=("/v1/operator/raft/configuration",),
     ),
     Route("/v1/operator/state/repair", {"PUT": repair_state}, server_decides, originals=("/v1/operator/raft/peer",)),
+    Route(
+        "/v1/operator/replication",
+        {"GET": read_replication_report},
+        server_decides,
+        originals=("/v1/operator/raft/configuration",),
+    ),
+    Route(
+        "/v1/operator/replication/accept-primary", {"PUT": accept_primary}, server_decides, originals=("/v1/operator/raft/peer",)
+    ),
     Route(
         "/v1/operator/autopilot/configuration",
         {"GET": read_autopilot_configuration, "PUT": update_autopilot_configuration},

@@ -12,6 +12,7 @@ import msgspec
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
+from discovery.acl.explain import Source
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import TokenRow
@@ -20,8 +21,9 @@ from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
+from .missing_copies import MissingCopies
 from .remote_tokens import RemoteTokens
-from .sources import list_sources
+from .sources import NO_ORIGINALS, list_sources
 from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
@@ -64,10 +66,12 @@ class ServerIdentityResolver:
         is_state_outdated: Callable[[], bool] = lambda: False,
         primary: RemoteTokens | None = None,
         clock: Callable[[], float] | None = None,
+        missing_copies: MissingCopies | None = None,
     ) -> None:
         self.enabled = options.enabled
         self.own_decisions = None
         self.log = log
+        self.missing_copies = missing_copies
         self._clock = clock or runtime.current().clock.time
         self.uses = uses or TokenUseLog(self._clock())
         self._primary = primary if not options.replicate_tokens or options.denies_in_outage else None
@@ -163,9 +167,13 @@ class ServerIdentityResolver:
 
     def identify(self, token: TokenRow) -> Identity:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""
-        sources = list_sources(self._store.acl, token, self._datacenter)
-        authorizer = self.authorize(token.accessor, [source.rules for source in sources])
+        authorizer = self.authorize(token.accessor, [source.rules for source in self.list_sources(token)])
         return Identity(authorizer, token.accessor, token.description, self.log)
+
+    def list_sources(self, token: TokenRow) -> list[Source]:
+        """Return all rules that a token has in this datacenter."""
+        originals = NO_ORIGINALS if self.missing_copies is None else self.missing_copies.get(token.secret)
+        return list(list_sources(self._store.acl, token, self._datacenter, originals))
 
     def authorize(self, accessor: str, rules: list[str]) -> Authorizer:
         """Return the authorizer for the text of all rules that a token has."""

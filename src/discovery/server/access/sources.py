@@ -1,27 +1,43 @@
 """Rules of a token, each with the policy, role or identity that it comes from."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from discovery.acl.explain import Source
 from discovery.acl.identities import identity_rules
 from discovery.acl.legacy import translate
-from discovery.model.acl import AclPolicy, TokenRow
-from discovery.state.acl import AccessControl
+from discovery.model.acl import AclPolicy, AclRole, TokenRow
+from discovery.state.acl import AccessControl, Linked
+from discovery.state.tables import Table
 
 
-def list_sources(acl: AccessControl, token: TokenRow, datacenter: str) -> Iterator[Source]:
+class Originals(NamedTuple):
+    """Policies and roles of the primary datacenter by id, which stand in for missing copies."""
+
+    policies: dict[str, AclPolicy]
+    roles: dict[str, AclRole]
+
+
+NO_ORIGINALS: Final = Originals({}, {})
+
+
+def list_sources(acl: AccessControl, token: TokenRow, datacenter: str, originals: Originals = NO_ORIGINALS) -> Iterator[Source]:
     """Yield the text of all rules of a token in a datacenter: those of its policies, its roles and its identities."""
-    for policy in acl.linked(token.policies, acl.policies):
+    for policy in _find_linked(token.policies, acl.policies, originals.policies):
         yield from _read_policy(policy, datacenter)
     if token.legacy_rules:
         yield Source("legacy rules", translate(token.legacy_rules))
     for name, rules in identity_rules(token, datacenter):
         yield Source(name, rules)
-    for role in acl.linked(token.roles, acl.roles):
-        for policy in acl.linked([link.id for link in role.policies or ()], acl.policies):
+    for role in _find_linked(token.roles, acl.roles, originals.roles):
+        for policy in _find_linked([link.id for link in role.policies or ()], acl.policies, originals.policies):
             yield from _read_policy(policy, datacenter, role.name)
         for name, rules in identity_rules(role, datacenter):
             yield Source(name, rules, role.name)
+
+
+def _find_linked(ids: Iterable[str], table: Table[str, Linked], originals: dict[str, Linked]) -> list[Linked]:
+    return [row for key in ids if (row := table.rows.get(key) or originals.get(key)) is not None]
 
 
 def _read_policy(policy: AclPolicy, datacenter: str, role: str = "") -> Iterator[Source]:

@@ -40,6 +40,7 @@ class AclService:
 
     def __init__(self, server: ServerContext) -> None:
         self.server = server
+        self.replicator = server.acl_replicator
         self.resolver = server.identities
         self.options = server.options.access
         self.datacenter = server.options.datacenter
@@ -123,7 +124,12 @@ class AclService:
         return token
 
     async def forward_to_primary(self, method: Method[RequestT, Reply], request: RequestT) -> Reply:
-        return await self.server.datacenters.call(self.primary, method, msgspec.structs.replace(request, datacenter=self.primary))
+        """Execute a request in the primary datacenter. After a write, wait for its copy, so that the client can read it here."""
+        assert self.server.primary is not None
+        reply = await self.server.primary.call(method, request)
+        if method.write and self.replicator is not None:
+            await self.replicator.catch_up(method, request, reply)
+        return reply
 
     async def query(
         self, request: QueryOptions, read: Callable[[Identity | None], QueryResult[T]], access: Access | None = READ

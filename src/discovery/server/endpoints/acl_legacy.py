@@ -25,13 +25,18 @@ MANAGEMENT: Final = "management"
 
 def install(service: AclService) -> None:
     service.add_write(methods.ACL_LEGACY_APPLY, _apply, in_primary=True)
-    service.add_read(methods.ACL_LEGACY_GET, "acls", _get, None)
-    service.add(methods.ACL_LEGACY_LIST, _list)
+    if service.has_local_tokens:
+        service.add_read(methods.ACL_LEGACY_GET, "acls", _get, None)
+        service.add(methods.ACL_LEGACY_LIST, _list)
+    else:
+        service.add(methods.ACL_LEGACY_GET, lambda _, request: service.forward_to_primary(methods.ACL_LEGACY_GET, request))
+        service.add(methods.ACL_LEGACY_LIST, lambda _, request: service.forward_to_primary(methods.ACL_LEGACY_LIST, request))
 
 
 def _show(row: TokenRow) -> LegacyToken | None:
     """Return a token as the old endpoints show it, or None if they cannot."""
-    kind = row.legacy_type or (MANAGEMENT if GLOBAL_MANAGEMENT.id in row.policies else "")
+    # The copy in a secondary datacenter has no type.
+    kind = row.legacy_type or (MANAGEMENT if GLOBAL_MANAGEMENT.id in row.policies else CLIENT if row.legacy_rules else "")
     if not kind:
         return None
     return LegacyToken(

@@ -1,6 +1,5 @@
 """`ACL` methods about the whole system: bootstrap, state of the replication, and checks of permissions."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +13,6 @@ from discovery.model import methods
 from discovery.model.commands import AclBootstrap
 from discovery.model.errors import InvalidRequest
 from discovery.server.access.resolver import is_expired
-from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.tasks import Pauses, runtime
@@ -25,15 +23,14 @@ from .acl_base import AclDisabled, AclService
 _DESCRIPTION: Final = "Bootstrap Token (Global Management)"
 
 
-def install(service: AclService, get_status: Callable[[], a.ReplicationStatus]) -> None:
-    """Add the methods. `get_status` returns the state of the replication from the primary datacenter."""
-
-    async def read_status(_service: AclService, _request: a.ReplicationStatusRequest) -> a.ReplicationStatus:
-        return get_status()
-
-    service.add(methods.ACL_REPLICATION_STATUS, read_status)
+def install(service: AclService) -> None:
+    service.add(methods.ACL_REPLICATION_STATUS, _read_status)
     service.add(methods.ACL_BOOTSTRAP_TOKENS, _bootstrap)
     service.add(methods.ACL_AUTHORIZE, _authorize, allow_stale=True)
+
+
+async def _read_status(service: AclService, _request: a.ReplicationStatusRequest) -> a.ReplicationStatus:
+    return a.ReplicationStatus() if service.replicator is None else service.replicator.status()
 
 
 async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> a.AclToken:
@@ -87,7 +84,7 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
     else:
         identity = await service.resolver.resolve(request.token)
         token = service.acl.find_token(request.token or ANONYMOUS_SECRET)
-    sources = list(list_sources(service.acl, token, service.datacenter)) if request.explain and token is not None else []
+    sources = service.resolver.list_sources(token) if request.explain and token is not None else []
     authorizer = identity.authorizer.actual
     results, pauses = [], Pauses()
     for query, permission in zip(queries, permissions, strict=True):

@@ -16,7 +16,6 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.call import READ, WRITE
 from discovery.server.access.resolver import is_expired
-from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
 from discovery.state.chunks import Chunks
@@ -93,6 +92,10 @@ async def _read_batch(service: AclService, request: a.TokenBatchReadRequest) -> 
 
 
 async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenListResponse:
+    if not service.has_local_tokens:
+        return await service.forward_to_primary(
+            methods.ACL_TOKEN_LIST, replace(request, include_local=False, include_global=True)
+        )
     # Older callers do not say which tokens they want.
     every = request.include_local == request.include_global
     method, service_name, now = fold(request.auth_method), request.service_name, runtime.time()
@@ -138,7 +141,7 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
     if row is None or is_expired(row, runtime.time()):
         return service.server.build_reply(a.Permissions, request, result.index)
     service.resolver.uses.last_uses[row.accessor] = runtime.time()
-    sources = list_sources(service.acl, row, service.datacenter)
+    sources = service.resolver.list_sources(row)
     return service.server.build_reply(
         a.Permissions,
         request,

@@ -9,117 +9,103 @@ leaves a state from which any later round can continue, and uses only commands t
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.commands import AclDelete, AclSet, Command
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.timestamp import Timestamp
-from discovery.server.access.remote_tokens import CallDatacenter
+from discovery.server.leader.primary import Primary
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.store import StateStore
 from discovery.state.tables import with_indexes
-from discovery.tasks import BackgroundTasks, Pacing, follow, in_batches, runtime
+from discovery.tasks import BackgroundTasks, Pacing, in_batches
 from discovery.telemetry import fields
 
 from . import choose_copy_wait_ns, propose, propose_groups
+from .copying import Copier
 
 _BATCH: Final = 200
 _LISTED_PER_SECOND: Final = 20_000
 _PACING: Final = Pacing(max_retry_seconds=1.0)
 _HIDDEN: Final = "the replication token needs acl:write to read the secrets of tokens"
+_WARNING: Final = "replication of ACLs from the primary datacenter failed, will retry"
 
 T = TypeVar("T")
 
 
+class _TokenList(msgspec.Struct, frozen=True):
+    """Tokens of the primary datacenter. `requested_at` is the state index of this datacenter before the query."""
+
+    tokens: Sequence[a.AclTokenStub]
+    index: int
+    requested_at: int
+
+
 class AclReplicator:
-    """Task of the leader. `call` executes a request in another datacenter."""
+    """Task of the leader of a secondary datacenter."""
 
     def __init__(
-        self,
-        *,
-        replica: Replica,
-        store: StateStore,
-        options: AccessOptions,
-        datacenter: str,
-        call: CallDatacenter,
-        log: logging.Logger,
+        self, *, replica: Replica, store: StateStore, options: AccessOptions, primary: Primary, log: logging.Logger
     ) -> None:
         self._replica = replica
         self._store = store
         self._options = options
-        self._primary = options.primary_datacenter or datacenter
-        self._is_needed = options.enabled and self._primary != datacenter
-        self._call = call
+        self._primary = primary
         self._log = log
-        self._indexes = {"policies": 0, "roles": 0, "tokens": 0}
         self._waits_ns: dict[str, int] = {}
         """Duration of the next blocking query of each list."""
         self._compared: dict[str, int] = {}
         """Result of `_identify_pair` by accessor, for the tokens whose copy is current although its hash differs."""
-        self._last_success = self._last_error = 0
-        self._last_error_message = ""
-        self._is_running = False
+        copiers = [
+            Copier("policies", self._list_policies, self._store_policies, _WARNING, _PACING),
+            Copier("roles", self._list_roles, self._store_roles, _WARNING, _PACING),
+        ]
+        if options.replicate_tokens:
+            copiers.append(Copier("tokens", self._list_tokens, self._store_tokens, _WARNING, _PACING, self._copy_tokens))
+        self._replications = {copier.kind: primary.add_replication(copier) for copier in copiers}
 
     def status(self) -> a.ReplicationStatus:
-        if not self._is_needed:
-            return a.ReplicationStatus()
+        by_kind = self._replications
+        failed = max(by_kind.values(), key=lambda each: each.last_error)
         return a.ReplicationStatus(
             enabled=True,
-            running=self._is_running,
-            source_datacenter=self._primary,
-            replication_type="tokens" if self._options.replicate_tokens else "policies",
-            replicated_index=self._indexes["policies"],
-            replicated_role_index=self._indexes["roles"],
-            replicated_token_index=self._indexes["tokens"],
-            last_success=Timestamp(self._last_success),
-            last_error=Timestamp(self._last_error),
-            last_error_message=self._last_error_message,
+            running=by_kind["policies"].is_running,
+            source_datacenter=self._primary.name,
+            replication_type="tokens" if "tokens" in by_kind else "policies",
+            replicated_index=by_kind["policies"].index,
+            replicated_role_index=by_kind["roles"].index,
+            replicated_token_index=by_kind["tokens"].index if "tokens" in by_kind else 0,
+            last_success=Timestamp(max(each.last_success for each in by_kind.values())),
+            last_error=Timestamp(failed.last_error),
+            last_error_message=failed.last_error_message,
         )
 
     async def run(self) -> None:
         """Run until cancelled."""
-        if not self._is_needed:
-            await asyncio.Event().wait()
         tasks = BackgroundTasks()
-        self._indexes = dict.fromkeys(self._indexes, 0)
-        self._is_running = True
         try:
-            rounds = [self._replicate_policies, self._replicate_roles]
-            if self._options.replicate_tokens:
-                rounds.append(self._replicate_tokens)
-            await asyncio.gather(*(tasks.spawn(self._repeat(one), expected=(NoLeader,)) for one in rounds))
+            await asyncio.gather(*(tasks.spawn(each.run(), expected=(NoLeader,)) for each in self._replications.values()))
         finally:
-            self._is_running = False
             await tasks.cancel_all()
 
-    async def _repeat(self, replicate: Callable[[int], Awaitable[int]]) -> None:
-        """Repeat a round, which takes and returns the index of a list. Log only the first of several failures."""
-        has_failed = False
-
-        async def run_round(index: int) -> int:
-            nonlocal has_failed
-            index = await replicate(index)
-            self._last_success, has_failed = runtime.time_ns(), False
-            return index
-
-        def on_error(error: DiscoveryError, _seconds: float) -> None:
-            nonlocal has_failed
-            self._last_error, self._last_error_message = runtime.time_ns(), error.text
-            if not has_failed:
-                self._log.warning(
-                    "replication of ACLs from the primary datacenter failed, will retry",
-                    extra=fields(datacenter=self._primary, error=error),
-                )
-            has_failed = True
-
-        await follow(run_round, _PACING, on_error, is_fatal=lambda error: isinstance(error, NoLeader))
+    async def catch_up(self, method: str, request: object, reply: object) -> None:
+        """Wait for the copy of a write that the primary datacenter has executed."""
+        if method in (methods.ACL_POLICY_SET, methods.ACL_POLICY_DELETE):
+            await self._replications["policies"].catch_up()
+        elif method in (methods.ACL_ROLE_SET, methods.ACL_ROLE_DELETE):
+            await self._replications["roles"].catch_up()
+        elif tokens := self._replications.get("tokens"):
+            # The list of all tokens may be long.
+            deleted = request.token_id if isinstance(request, a.TokenDeleteRequest) else ""
+            await tokens.catch_up(reply.accessor_id if isinstance(reply, a.AclToken) else deleted)
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
@@ -128,58 +114,65 @@ class AclReplicator:
         return {**self._request(), "min_query_index": index, "max_query_time": self._waits_ns.get(kind, 0)}
 
     def _request(self) -> dict[str, Any]:
-        return {"datacenter": self._primary, "token": self._options.tokens.replication}
+        return {"token": self._options.tokens.replication}
 
-    def _finish(self, kind: str, index: int, length: int, errors: Sequence[str]) -> int:
+    def _finish(self, kind: str, length: int, errors: Sequence[str]) -> None:
         if errors:
             raise RequestFailed(f"some {kind} were not copied: {errors[0]}")
-        self._indexes[kind] = index
         self._waits_ns[kind] = choose_copy_wait_ns(length)
-        return index
 
-    async def _replicate_policies(self, index: int) -> int:
-        listed = await self._call(self._primary, methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies", index)))
+    async def _list_policies(self, index: int) -> a.PolicyListResponse:
+        return await self._primary.call(methods.ACL_POLICY_LIST, a.PolicyListRequest(**self._query("policies", index)))
+
+    async def _list_roles(self, index: int) -> a.RoleBatchResponse:
+        return await self._primary.call(methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles", index)))
+
+    async def _list_tokens(self, index: int) -> _TokenList:
+        requested_at, request = self._store.index, a.TokenListRequest(include_global=True, **self._query("tokens", index))
+        listed = await self._primary.call(methods.ACL_TOKEN_LIST, request)
+        return _TokenList(listed.tokens or (), listed.index, requested_at)
+
+    async def _store_policies(self, listed: a.PolicyListResponse) -> None:
         remote = {policy.id: policy for policy in listed.policies or ()}
         local = dict((await self._read_state()).policies.rows)
         # Nothing is deleted before the changed policies are here, because one of them may have taken over a denial.
         policies: list[a.AclPolicy] = []
         for batch in _split([key for key, stub in remote.items() if not _is_current_policy(local.get(key), stub)]):
             request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
-            policies += (await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
+            policies += (await self._primary.call(methods.ACL_POLICY_BATCH_READ, request)).policies or ()
         acl = await self._read_state()
         deleted = acl.policies.rows.keys() - remote.keys()
         changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
         groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
-        return self._finish("policies", listed.index, len(remote), await propose_groups(self._replica, groups))
+        self._finish("policies", len(remote), await propose_groups(self._replica, groups))
 
-    async def _replicate_roles(self, index: int) -> int:
-        listed = await self._call(self._primary, methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles", index)))
+    async def _store_roles(self, listed: a.RoleBatchResponse) -> None:
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
         acl = await self._read_state()
         deleted = acl.roles.rows.keys() - remote.keys()
         changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
         groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
-        return self._finish("roles", listed.index, len(remote), await propose_groups(self._replica, groups))
+        self._finish("roles", len(remote), await propose_groups(self._replica, groups))
 
-    async def _replicate_tokens(self, index: int) -> int:
-        request = a.TokenListRequest(include_global=True, **self._query("tokens", index))
-        listed = await self._call(self._primary, methods.ACL_TOKEN_LIST, request)
-        remote = {token.accessor_id: token for token in listed.tokens or () if token.accessor_id}
+    async def _store_tokens(self, listed: _TokenList) -> None:
+        remote = {token.accessor_id: token for token in listed.tokens if token.accessor_id}
         local = {row.accessor: row for row in (await self._read_state()).tokens.rows.values() if not row.local}
-        for batch in _split(sorted(local.keys() - remote.keys())):
+        unlisted = sorted(local.keys() - remote.keys())
+        # `catch_up` may have copied tokens that are newer than the list. They are read again instead.
+        recent = [key for key in unlisted if local[key].modify_index > listed.requested_at]
+        for batch in _split([key for key in unlisted if local[key].modify_index <= listed.requested_at]):
             await propose(self._replica, AclDelete(tokens=batch))
         self._compared = {key: pair for key, pair in self._compared.items() if key in remote}
         stubs = [stub for key, stub in remote.items() if key in local]
         changed = [stub.accessor_id async for batch in in_batches(stubs) for stub in batch if not self._is_current(local, stub)]
         errors = []
         # New tokens come last, because changes may revoke permissions.
-        for batch in _split([*changed, *(key for key in remote if key not in local)]):
+        for batch in _split([*recent, *changed, *(key for key in remote if key not in local)]):
             errors += await self._copy_tokens(batch)
-        # Each change sends the whole list, so there are fewer rounds if it is long.
-        await asyncio.sleep(len(remote) / _LISTED_PER_SECOND)
-        return self._finish("tokens", listed.index, len(remote), errors)
+        self._replications["tokens"].pause_seconds = len(remote) / _LISTED_PER_SECOND
+        self._finish("tokens", len(remote), errors)
 
     def _is_current(self, local: dict[str, a.TokenRow], stub: a.AclTokenStub) -> bool:
         own_hash = content_hash(local[stub.accessor_id])
@@ -188,7 +181,7 @@ class AclReplicator:
     async def _copy_tokens(self, accessors: list[str]) -> list[str]:
         """Read and store tokens. Return the errors of those that were not stored."""
         request = a.TokenBatchReadRequest(accessor_ids=accessors, **self._request())
-        reply = await self._call(self._primary, methods.ACL_TOKEN_BATCH_READ, request)
+        reply = await self._primary.call(methods.ACL_TOKEN_BATCH_READ, request)
         acl = await self._read_state()
         # An accessor may have passed to a local token since the list was read.
         originals = [token for token in reply.tokens or () if not token.local]

@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
 from discovery.cli.commands.members import get_build
+from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
 from discovery.cli.output import get_status
 from discovery.config.options import Ports
@@ -15,7 +16,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import COMMITS_STALLED
 from discovery.model.server_members import is_read_replica
 
-from .findings import Finding, Findings, Level, format_names
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .ranges import check_ranges
 from .target import Target
 
@@ -72,6 +73,7 @@ def check_raft(target: Target) -> Findings:
         yield from _check_commits(target)
         yield from _check_health(target.client.get("/v1/operator/autopilot/health", accept=(200, 429)).json())
         yield from _check_states(target)
+        yield from _check_replication(target)
         yield from check_ranges(target.client)
     else:
         yield _explain_missing_leader(target)
@@ -109,15 +111,38 @@ def _check_health(health: dict[str, Any]) -> Findings:
         yield Finding(Level.WARNING, "The failure of one server stops the cluster.", f"Run three or five healthy servers.{note}")
 
 
+def _read_if_supported(target: Target, path: str) -> Any:
+    """Return a response, or None from agents and servers of an earlier release."""
+    try:
+        return target.client.get(path).json()
+    except StatusError as error:
+        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
+            return None
+        raise
+
+
+def _check_replication(target: Target) -> Findings:
+    if not (report := _read_if_supported(target, REPLICATION_PATH)):
+        return
+    primary = report["PrimaryDatacenter"]
+    if report["IsPrimaryReplaced"]:
+        text = f"The primary datacenter {primary} is another cluster or an empty one. This datacenter keeps its copies."
+        yield Finding(Level.ERROR, text, advise_consent(primary))
+        return
+    lag = max((each["LagSeconds"] for each in report["Replications"] if has_problem(each)), default=0)
+    for each in report["Replications"]:
+        if has_problem(each):
+            text = f"Replication from {primary} is up to {lag} s behind for {SUBJECTS}: {each['Error'] or 'no reply'}."
+            action = f"Check the connection to the servers of {primary}, and acl.tokens.replication (docs/troubleshooting.md)."
+            yield Finding(Level.WARNING, text, action, each["Kind"])
+        else:
+            yield Finding(Level.OK, f"Replication from {primary} works for {SUBJECTS}.", subject=each["Kind"])
+
+
 def _check_states(target: Target) -> Findings:
     """Report the leader's last comparison. A new one would need `operator:write`."""
-    try:
-        comparison = target.client.get("/v1/operator/state/comparison").json()
-    except StatusError as error:
-        # Agents and servers of an earlier release.
-        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
-            return
-        raise
+    if not (comparison := _read_if_supported(target, "/v1/operator/state/comparison")):
+        return
     names = {
         status: [each["Node"] for each in comparison["Servers"] if each["Status"] == status]
         for status in (AGREES, DIFFERS, UNKNOWN)

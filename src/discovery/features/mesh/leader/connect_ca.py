@@ -142,6 +142,17 @@ class CertificateAuthority:
         self.failure: RequestFailed | None = None
         """Error of the last attempt of this leader to set up Vault."""
         self._warn_at: dict[str, float] = {}
+        self._replication = (
+            None
+            if primary is None
+            else primary.add_replication(
+                "roots",
+                partial(self._read_roots, primary),
+                partial(self._store_roots, primary),
+                "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
+                "and have Connect enabled, and the replication token needs operator:write",
+            )
+        )
 
     def request_creation(self) -> None:
         """Create the first root now, if there is none."""
@@ -166,12 +177,8 @@ class CertificateAuthority:
             if await self._attempt(self._store_initial_settings):
                 break
         self._compare_with_file()
-        if self.primary is not None:
-            await self.primary.follow(
-                partial(self._follow_roots, self.primary),
-                "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
-                "and have Connect enabled, and the replication token needs operator:write",
-            )
+        if self._replication is not None:
+            await self._replication.run()
         while self._read_settings().provider != VAULT and not self._read()[1]:
             await self._wait_for_request()
             try:
@@ -395,10 +402,12 @@ class CertificateAuthority:
 
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
-    async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
-        """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
+    async def _read_roots(self, primary: PrimaryDatacenter, index: int) -> schema.CaRoots:
         self._replica.hooks.require_capability(schema.INTERMEDIATES)
-        remote = await primary.read(schema.CONNECT_CA_ROOTS, index)
+        return await primary.read(schema.CONNECT_CA_ROOTS, index)
+
+    async def _store_roots(self, primary: PrimaryDatacenter, remote: schema.CaRoots) -> None:
+        """Store the roots, and renew the intermediate if it is due."""
         root = find_signer(remote.roots or ())
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
@@ -417,7 +426,6 @@ class CertificateAuthority:
             if is_due:
                 await self._replica.finish_entry()
                 await self._renew_intermediate(primary, remote, self._read_settings())
-        return remote.index
 
     async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.CaAuthority) -> None:
         """Store the settings `wanted` with a new intermediate."""

@@ -37,21 +37,28 @@ class EntryReplicator:
         """Number of entries and intentions in the last reply."""
         self._start_lock = asyncio.Lock()
         """Prevents a local write between the comparison with the primary datacenter and the start."""
+        self._replication = primary.add_replication(
+            "entries",
+            self._read_remote,
+            self._replicate,
+            "configuration entries and intentions not copied from the primary datacenter, will retry",
+        )
 
     async def run(self) -> None:
         """Run until cancelled."""
-        await self._primary.follow(
-            self._replicate, "configuration entries and intentions not copied from the primary datacenter, will retry"
-        )
+        await self._replication.run()
 
     async def write(self, method: Method[Any, Any], request: Request, write_locally: Callable[[], Awaitable[Any]]) -> Any:
-        """Execute the write of a client in the datacenter that owns the data, and return its reply."""
+        """Execute the write of a client in the datacenter that owns the data, and return its reply when it can be read here."""
         if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
             return await write_locally()
         async with self._start_lock:
             if not self._has_started() and not await self._try_start():
                 return await write_locally()
-        return await self._primary.forward(method, request)
+        reply = await self._primary.forward(method, request)
+        if method.write:
+            await self._replication.catch_up()
+        return reply
 
     def _has_started(self) -> bool:
         return self._store.feature(MeshState).replication_source == self._primary.name
@@ -82,8 +89,7 @@ class EntryReplicator:
             "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
         )
 
-    async def _replicate(self, index: int) -> int:
-        remote = await self._read_remote(index)
+    async def _replicate(self, remote: MeshConfiguration) -> None:
         self._length = len(remote.entries) + len(remote.intentions)
         async with self._start_lock:
             if not self._has_started():
@@ -95,9 +101,7 @@ class EntryReplicator:
                 extra=fields(intentions=", ".join(denials)),
             )
         await self._apply(remote)
-        # Each change sends the whole lists, so there are fewer rounds if they are long.
-        await asyncio.sleep(self._length / _LISTED_PER_SECOND)
-        return remote.index
+        self._replication.pause_seconds = self._length / _LISTED_PER_SECOND
 
     async def _apply(self, remote: MeshConfiguration) -> None:
         """Store all of `remote` that can be stored. Raises `RequestFailed` for the rest."""

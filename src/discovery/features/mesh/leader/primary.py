@@ -1,22 +1,25 @@
 """Requests of the leader of a secondary datacenter to the primary one."""
 
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.acl.settings import AccessOptions
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.features.mesh.ca.identity import trust_domain
+from discovery.features.mesh.ca.roots import find_signer, is_intermediate
+from discovery.features.mesh.schema import CONNECT_CA_ROOTS
+from discovery.features.mesh.state import State as MeshState
+from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, Request
-from discovery.server.access.remote_tokens import CallDatacenter
-from discovery.tasks import Pacing, follow, runtime
-from discovery.telemetry import fields
+from discovery.server.context import ServerContext
+from discovery.server.leader.copying import Copier, Replication
+from discovery.server.leader.primary import Primary
+from discovery.state.store import StateStore
+from discovery.tasks import Pacing
 
 _WAIT_NS: Final = 60 * 10**9
 _PACING: Final = Pacing(max_retry_seconds=4.0)
-_WARNING_INTERVAL_SECONDS: Final = 600.0
 
 
 class NotPrimary(RequestFailed):
@@ -29,15 +32,14 @@ class NotPrimary(RequestFailed):
 class PrimaryDatacenter:
     """The primary datacenter, as another one sees it. All requests raise `DiscoveryError`."""
 
-    def __init__(self, options: AccessOptions, call: CallDatacenter, log: logging.Logger) -> None:
-        self.name = options.primary_datacenter
-        self._tokens = options.tokens
-        self._call = call
-        self._log = log
+    def __init__(self, server: ServerContext, primary: Primary) -> None:
+        self.name = primary.name
+        self._tokens = server.options.access.tokens
+        self._primary = primary
 
     async def forward(self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute the request of a client, with its token."""
-        return await self._call(self.name, method, replace(request, datacenter=self.name))
+        return await self._primary.call(method, request)
 
     async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
         """Execute a request with the replication token."""
@@ -47,22 +49,29 @@ class PrimaryDatacenter:
         """Execute a query that waits for a change after `index`, at most for a minute."""
         return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=min(wait_ns, _WAIT_NS)))
 
-    async def follow(self, update: Callable[[int], Awaitable[int]], warning: str) -> None:
-        """Repeat `update`, which takes and returns the index of a query. Log `warning` regularly while it fails.
+    def add_replication(
+        self, kind: str, read: Callable[[int], Awaitable[Any]], store: Callable[[Any], Awaitable[None]], warning: str
+    ) -> Replication:
+        """Return the replication of a `Copier` with these fields."""
+        return self._primary.add_replication(Copier(kind, read, store, warning, _PACING))
 
-        Runs until it raises `NoLeader`.
-        """
-        last_error, warn_at = "", 0.0
 
-        async def read(index: int) -> int:
-            nonlocal last_error
-            index, last_error = await update(index), ""
-            return index
+class MeshTrustDomains:
+    """Trust domains of this datacenter and of the primary one (`server.leader.primary.TrustDomains`)."""
 
-        def on_error(error: DiscoveryError, _seconds: float) -> None:
-            nonlocal last_error, warn_at
-            if error.text != last_error or runtime.monotonic() >= warn_at:
-                self._log.warning(warning, extra=fields(primary_datacenter=self.name, error=error))
-                last_error, warn_at = error.text, runtime.monotonic() + _WARNING_INTERVAL_SECONDS
+    def __init__(self, store: StateStore, primary: Primary) -> None:
+        self._store = store
+        self._primary = primary
 
-        await follow(read, _PACING, on_error, is_fatal=lambda error: isinstance(error, NoLeader))
+    def get_copied(self) -> str:
+        tables = self._store.feature(MeshState).connect_ca
+        authority, signer = tables.authority().value, find_signer(tables.roots().value)
+        return trust_domain(authority.cluster_id) if authority and signer and is_intermediate(signer) else ""
+
+    async def fetch(self) -> str:
+        try:
+            return (await self._primary.call_unchecked(CONNECT_CA_ROOTS, DCSpecificRequest())).trust_domain
+        except DiscoveryError as error:
+            if "Connect must be enabled" in error.text:
+                return ""
+            raise

@@ -8,7 +8,7 @@ from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renew
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
-from discovery.features.mesh.leader.primary import PrimaryDatacenter
+from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.requests import ConfigEntryRequest
@@ -23,9 +23,11 @@ from .connect_ca import ConnectCaEndpoints
 
 def install(server: ServerContext) -> CertificateAuthority | None:
     """Return the certificate authority, or None if Connect is disabled."""
-    access, datacenter, connect = server.options.access, server.options.datacenter, server.agent_options.connect
-    is_primary = access.primary_datacenter in ("", datacenter)
-    primary = None if is_primary else PrimaryDatacenter(access, server.datacenters.call, server.log)
+    connect, primary = server.agent_options.connect, None
+    if server.primary is not None:
+        primary = PrimaryDatacenter(server, server.primary)
+        if connect.enabled:
+            server.primary.trust_domains = MeshTrustDomains(server.store, server.primary)
     authority = (
         CertificateAuthority(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
     )
@@ -37,7 +39,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     entries.install(server, primary)
     proxies.install(server)
     topology.install(server)
-    bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=is_primary)
+    bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)
     server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
     return authority

@@ -75,7 +75,7 @@ class Reporter:
         return (stored.node.meta or {}).get(tag, "") if stored is not None and stored.node is not None else ""
 
     def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
-        comparison = self._server.get_comparison()
+        comparison, primary = self._server.get_comparison(), self._server.primary
         return ServerReport(
             name=self._server.agent_options.node_name,
             has_replied=True,
@@ -83,6 +83,7 @@ class Reporter:
             certificates=list(_list_certificates(self._server.metrics)),
             backup=_read_backup(self._server.metrics),
             comparison=comparison if len(comparison.servers) > 1 else None,
+            replication=primary.report() if primary is not None and self._server.replica.leader_ready else None,
         )
 
 

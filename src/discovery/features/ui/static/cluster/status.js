@@ -8,6 +8,7 @@ import { html, useState } from "../core/html.js";
 import { Certificates } from "./certificates.js";
 import { Comparison } from "./comparison.js";
 import { Fact } from "./fact.js";
+import { Replication } from "./replication.js";
 import { Zones } from "./zones.js";
 
 const TARGET = "internal/ui/servers";
@@ -22,6 +23,7 @@ export function Status({ cluster }) {
     return html`
       <${Fact} title="Zones"><${Zones} cluster=${cluster} reports=${reports} otherGroups=${otherGroups} /><//>
       <${Comparison} reports=${reports} />
+      <${Replication} reports=${reports} />
       <${Parts} slot="cluster-groups" cluster=${cluster} onGroups=${setOtherGroups} />
       <${Parts} slot="cluster-fact" cluster=${cluster} reports=${reports} />
       <${Fact} title="Certificates"><${Certificates} reports=${reports} /><//>

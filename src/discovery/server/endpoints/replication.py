@@ -1,0 +1,62 @@
+"""Methods about the replication from the primary datacenter: the origin of a state, the report, and the operator's consent."""
+
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+
+from discovery.acl.permissions import ACL, OPERATOR
+from discovery.model import methods
+from discovery.model.commands import OriginChange
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.replication import Origin, ReplicationReport
+from discovery.model.requests import Empty, Request
+from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, WRITE
+from discovery.server.context import ServerContext, answer
+from discovery.server.leader.primary import list_token_marks
+
+
+def install(server: ServerContext) -> None:
+    report = ReplicationReport if server.primary is None else server.primary.report
+    server.add_endpoint(methods.OPERATOR_REPLICATION, answer(report), rule=OPERATOR_READ)
+    server.add_endpoint(methods.OPERATOR_ACCEPT_PRIMARY, partial(_accept_primary, server), rule=SELF_CHECKED, is_write=True)
+    # An empty cluster does not know the replication token.
+    server.add_endpoint(methods.INTERNAL_ORIGIN, partial(_read_origin, server), rule=OPEN)
+
+
+async def _read_origin(server: ServerContext, _request: Request) -> Origin:
+    """Return the marks of this state. The first call stores one, so that later backups have it."""
+    if not server.store.origin.get().marks and server.primary is None:
+        await server.propose(OriginChange(Origin(marks=list_token_marks(server.store) or [_mark_cluster(server)])))
+        await server.replica.finish_entry()
+    marks = sorted({*server.store.origin.get().marks, *list_token_marks(server.store)})
+    if not marks:
+        raise RequestFailed(f"{server.options.datacenter} is not a primary datacenter: set the same one on all servers")
+    return Origin(marks=marks)
+
+
+def _mark_cluster(server: ServerContext) -> str:
+    """Return a mark that is the same again after the restore of a backup without one. The id itself is a secret."""
+    if not (cluster_id := server.replica.configuration.cluster_id):
+        raise RequestFailed(f"the servers of {server.options.datacenter} have not created their cluster id yet")
+    return "raft-" + sha256(f"origin {cluster_id}".encode()).hexdigest()[:32]
+
+
+async def _accept_primary(server: ServerContext, request: Request) -> Empty:
+    await _authorize_consent(server, request.token)
+    if server.primary is None:
+        raise InvalidRequest(f"{server.options.datacenter} is the primary datacenter: send this request to a secondary one")
+    await server.primary.accept()
+    return Empty()
+
+
+async def _authorize_consent(server: ServerContext, secret: str) -> None:
+    try:
+        identity = await server.identities.resolve(secret)
+        identity.require(OPERATOR, WRITE)
+        identity.require(ACL, WRITE)
+    except DiscoveryError:
+        # Without token replication, or with `down_policy = "deny"`, no token of the former cluster may work any more.
+        with suppress(DiscoveryError):
+            if secret and server.primary is not None and await server.primary.is_management_token(secret):
+                return
+        raise

@@ -1,0 +1,126 @@
+"""Rounds of one replication from the primary datacenter: their order, their lag, and their errors."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.replication import ReplicationState
+from discovery.tasks import BackgroundTasks, Pacing, follow, runtime
+from discovery.telemetry import Metrics, fields
+from discovery.telemetry.instruments import Gauge
+
+_WARNING_INTERVAL_SECONDS: Final = 600.0
+_CATCH_UP_SECONDS: Final = 3.0
+"""Time for which the reply to a write waits for the copy. The write has succeeded, so its caller must not time out."""
+
+
+class Copier(NamedTuple):
+    """What one replication copies. The functions raise `DiscoveryError`, and `warning` is logged then.
+
+    `read` waits for a change after an index (0: it does not wait), and returns a reply with an `index`, which `store` receives.
+    `copy_objects` reads and stores single objects. `store` must then expect copies that are newer than its reply.
+    """
+
+    kind: str
+    read: Callable[[int], Awaitable[Any]]
+    store: Callable[[Any], Awaitable[None]]
+    warning: str
+    pacing: Pacing
+    copy_objects: Callable[[list[str]], Awaitable[object]] | None = None
+
+
+class Replication:
+    """One replication from the datacenter `primary`. Times of day are nanoseconds since 1970, or 0."""
+
+    def __init__(self, copier: Copier, primary: str, metrics: Metrics, log: logging.Logger) -> None:
+        self._copier = copier
+        self._primary = primary
+        self._log = log
+        self._errors = metrics.replication_errors.of(copier.kind)
+        metrics.replication_lag[(copier.kind,)] = Gauge(lambda: self.describe().lag_seconds if self.is_running else None)
+        self.index = 0
+        """Index of the last reply that was stored completely."""
+        self.pause_seconds = 0.0
+        """Pause after a round. Each change sends the whole list, so `store` sets this to get fewer rounds for a long one."""
+        self.last_success = self.last_error = 0
+        self.last_error_message = ""
+        self._is_failing = False
+        self._current_at = 0.0
+        self._warn_at: dict[str, float] = {}
+        self._tasks: BackgroundTasks | None = None
+        self._lock = asyncio.Lock()
+        self._extra_rounds = 0
+        self._wanted: set[str] = set()
+        self._next_copy: asyncio.Task[None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._tasks is not None
+
+    def describe(self) -> ReplicationState:
+        lag = int(runtime.monotonic() - self._current_at)
+        return ReplicationState(
+            kind=self._copier.kind, lag_seconds=lag, error=self.last_error_message if self._is_failing else ""
+        )
+
+    async def run(self) -> None:
+        """Copy each change, on the leader. Runs until it is cancelled, or raises `NoLeader`."""
+        tasks = self._tasks = BackgroundTasks()
+        self.index, self._current_at, self._is_failing, self._next_copy = 0, runtime.monotonic(), False, None
+        try:
+            await follow(self._run_round, self._copier.pacing, self._record_error, is_fatal=lambda e: isinstance(e, NoLeader))
+        finally:
+            # After a restore, the next run may have started already.
+            if self._tasks is tasks:
+                self._tasks = None
+            await tasks.cancel_all()
+
+    async def catch_up(self, key: str = "") -> None:
+        """Wait until the copies include all earlier writes, or only those of the object `key`. Return early if that fails.
+
+        Concurrent callers share one round.
+        """
+        if self._tasks is not None:
+            self._wanted.add(key)
+            self._next_copy = self._next_copy or self._tasks.spawn(self._copy_wanted())
+            await asyncio.wait([self._next_copy], timeout=_CATCH_UP_SECONDS)
+
+    async def _copy_wanted(self) -> None:
+        async with self._lock:
+            wanted, self._wanted, self._next_copy = self._wanted, set(), None
+            # The regular round reports errors that last.
+            with suppress(DiscoveryError):
+                if self._copier.copy_objects is not None and "" not in wanted:
+                    await self._copier.copy_objects(sorted(wanted))
+                else:
+                    self._extra_rounds += 1
+                    await self._store(await self._copier.read(0))
+
+    async def _run_round(self, index: int) -> int:
+        extra_rounds = self._extra_rounds
+        reply = await self._copier.read(index)
+        async with self._lock:
+            # Otherwise the reply may be older than the copies, and would undo a write that a client has seen.
+            if extra_rounds == self._extra_rounds:
+                await self._store(reply)
+        await asyncio.sleep(self.pause_seconds)
+        return self.index
+
+    async def _store(self, reply: Any) -> None:
+        received_at = runtime.monotonic()
+        await self._copier.store(reply)
+        self.index, self.last_success, self._current_at = reply.index, runtime.time_ns(), received_at
+        self._is_failing = False
+        self._warn_at.clear()
+
+    def _record_error(self, error: DiscoveryError, _seconds: float) -> None:
+        self.last_error, self.last_error_message, self._is_failing = runtime.time_ns(), error.text, True
+        self._errors.inc()
+        now = runtime.monotonic()
+        self._warn_at = {text: at for text, at in self._warn_at.items() if at > now}
+        if error.text not in self._warn_at:
+            self._warn_at[error.text] = now + _WARNING_INTERVAL_SECONDS
+            self._log.warning(self._copier.warning, extra=fields(kind=self._copier.kind, datacenter=self._primary, error=error))

@@ -1,0 +1,220 @@
+"""The primary datacenter, as each server of another one sees it. Replies of a different cluster with its name are refused.
+
+A cluster is recognized by marks in its state (`Origin`). They return with a backup, also on new servers. A secondary datacenter
+stores the marks of the primary one, and presents them as its own after a promotion. There are three kinds:
+
+- The time at which the anonymous token was created. Consul and release 0.2.0 have it too, and so do their backups.
+- Without ACLs, a hash of the id of the Raft cluster, stored when a secondary datacenter first asks.
+- The trust domain of the mesh. It counts only if one side has no other mark, because the configuration can set it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, is_refusal
+from discovery.acl.settings import AccessOptions
+from discovery.model import acl as a
+from discovery.model import methods
+from discovery.model.capabilities import is_unavailable
+from discovery.model.commands import OriginChange
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.methods import Method, Reply
+from discovery.model.replication import Origin, ReplicationReport
+from discovery.model.requests import Request
+from discovery.server.access.remote_tokens import CallDatacenter
+from discovery.server.replication.replica import Replica
+from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
+from discovery.state.store import StateStore
+from discovery.tasks import runtime
+from discovery.telemetry import Metrics, fields
+
+from . import propose
+from .copying import Copier, Replication
+
+_DOMAIN: Final = "domain-"
+_OLDER_RELEASE_SECONDS: Final = 600.0
+"""Time for which a primary datacenter that lacks `Internal.Origin` is not asked again, because Consul logs each attempt."""
+
+
+class PrimaryReplaced(RequestFailed):
+    def __init__(self, primary: str) -> None:
+        super().__init__(
+            f"the primary datacenter {primary} is another cluster or an empty one, so this datacenter keeps its copies: restore a"
+            f' backup in {primary}, or run "discovery operator replication accept-primary" here to replace the copies'
+        )
+
+
+class TrustDomains(Protocol):
+    """Trust domains of the mesh. Empty means none."""
+
+    def get_copied(self) -> str:
+        """Return the one that this datacenter has received from a primary one."""
+
+    async def fetch(self) -> str:
+        """Return the one of the primary datacenter. Raises `DiscoveryError`."""
+
+
+def list_token_marks(store: StateStore) -> list[str]:
+    """Return the mark of the anonymous token, if the state has one."""
+    token = store.acl.tokens.rows.get(ANONYMOUS_ACCESSOR)
+    return [] if token is None else [_mark_token(token.created)]
+
+
+def _mark_token(created: int) -> str:
+    return f"acl-{created}"
+
+
+class Primary:
+    """Link to the primary datacenter. Calls raise `DiscoveryError`, and `PrimaryReplaced` if it is another cluster."""
+
+    def __init__(
+        self,
+        *,
+        options: AccessOptions,
+        replica: Replica,
+        store: StateStore,
+        call: CallDatacenter,
+        metrics: Metrics,
+        log: logging.Logger,
+    ) -> None:
+        self.name = options.primary_datacenter
+        self.trust_domains: TrustDomains | None = None
+        self._replica = replica
+        self._store = store
+        self._call = call
+        self._metrics = metrics
+        self._log = log
+        self._replications: list[Replication] = []
+        self._is_replaced = False
+        self._is_confirmed = False
+        """Whether the last check has passed, and no call has failed since."""
+        self._is_older_until = 0.0
+        self._change_lock = asyncio.Lock()
+        metrics.replication_primary_replaced.read = lambda: float(self._is_replaced)
+
+    def add_replication(self, copier: Copier) -> Replication:
+        """Return a replication that is part of the report. The caller runs it on the leader."""
+        self._replications.append(Replication(copier, self.name, self._metrics, self._log))
+        return self._replications[-1]
+
+    def report(self) -> ReplicationReport:
+        states = [each.describe() for each in self._replications if each.is_running]
+        return ReplicationReport(primary_datacenter=self.name, is_primary_replaced=self._is_replaced, replications=states)
+
+    # --- Calls ---
+
+    async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
+        """Execute a request in the primary datacenter.
+
+        A write is checked before. A read is checked afterwards, because the cluster may be replaced while it waits, and after a
+        failure also before, because a restore may follow the reply of an empty cluster.
+        """
+        if method.write or not self._is_confirmed:
+            await self._check()
+        try:
+            reply = await self.call_unchecked(method, request)
+        except DiscoveryError as error:
+            self._is_confirmed = False
+            if is_refusal(error):
+                await self._check()
+            raise
+        if not method.write:
+            await self._check()
+        return reply
+
+    async def call_unchecked(self, method: Method[Any, Reply], request: Request) -> Reply:
+        """Execute a request in whichever cluster has the name of the primary datacenter."""
+        return await self._call(self.name, method, replace(request, datacenter=self.name))
+
+    async def is_management_token(self, secret: str) -> bool:
+        """Return whether the present cluster has such a global token, also if it has replaced the former one."""
+        token = await self._fetch_token(secret)
+        return token is not None and not token.local and any(link.id == GLOBAL_MANAGEMENT_ID for link in token.policies or ())
+
+    async def _fetch_token(self, secret: str) -> a.AclToken | None:
+        request = a.TokenReadRequest(token_id=secret, token_id_type=a.SECRET, token=secret)
+        return (await self.call_unchecked(methods.ACL_TOKEN_READ, request)).token
+
+    # --- Origin ---
+
+    async def accept(self) -> None:
+        """Take the present cluster as the origin of the copies, which the next rounds then replace. Only on the leader."""
+        async with self._change_lock:
+            marks = await self._fetch_marks(())
+            if not marks and self.trust_domains is not None:
+                marks = [_DOMAIN + await self.trust_domains.fetch()]
+            await propose(self._replica, OriginChange(Origin(marks=marks)))
+            self._is_replaced = False
+        self._log.warning("primary datacenter accepted, its data replaces the copies", extra=fields(datacenter=self.name))
+
+    def _list_known_marks(self) -> list[str]:
+        # Copies from release 0.2.0 or from Consul have no stored origin.
+        return self._store.origin.get().marks or list_token_marks(self._store)
+
+    async def _check(self) -> None:
+        try:
+            await self._compare_marks()
+        except DiscoveryError:
+            self._is_confirmed = False
+            raise
+        self._is_confirmed = True
+
+    async def _compare_marks(self) -> None:
+        found = await self._fetch_marks(self._list_known_marks())
+        await self._replica.finish_entry()
+        known = self._list_known_marks()
+        self._is_replaced = not await self._is_same_origin(known, found)
+        if self._is_replaced:
+            raise PrimaryReplaced(self.name)
+        if self._replica.leader_ready and not set(found) <= set(self._store.origin.get().marks):
+            await self._add_marks(known, found)
+
+    async def _is_same_origin(self, known: list[str], found: list[str]) -> bool:
+        if found and any(not mark.startswith(_DOMAIN) for mark in known):
+            return not set(known).isdisjoint(found)
+        # This is the first contact, or the primary datacenter has an older release without ACLs, which offers only its roots.
+        if self.trust_domains is None or not (copied := self.trust_domains.get_copied()):
+            return True
+        domain = await self.trust_domains.fetch()
+        return domain == copied or _DOMAIN + domain in known
+
+    async def _add_marks(self, known: list[str], found: list[str]) -> None:
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            # Servers of release 0.2.0 in this datacenter must not stop the replication. The next check tries again.
+            with suppress(RequestFailed):
+                if self._list_known_marks() == known and not set(found) <= set(self._store.origin.get().marks):
+                    await propose(self._replica, OriginChange(Origin(marks=sorted({*known, *found}))))
+
+    async def _fetch_marks(self, known: Collection[str]) -> list[str]:
+        """Return the marks of the present cluster, except its trust domain. The replication token may not exist there."""
+        if runtime.monotonic() < self._is_older_until:
+            marks = await self._fetch_token_marks()
+            if marks and marks[0] in known:
+                return marks
+        try:
+            return (await self.call_unchecked(methods.INTERNAL_ORIGIN, Request())).marks
+        except DiscoveryError as error:
+            if not is_unavailable(error):
+                raise
+        self._is_older_until = runtime.monotonic() + _OLDER_RELEASE_SECONDS
+        return await self._fetch_token_marks()
+
+    async def _fetch_token_marks(self) -> list[str]:
+        try:
+            token = await self._fetch_token(ANONYMOUS_SECRET)
+        except DiscoveryError as error:
+            if "ACL support disabled" in error.text:
+                return []
+            # A refusal would count as one of the client's token.
+            if not is_refusal(error):
+                raise
+            token = None
+        if token is None:
+            raise RequestFailed(f"the primary datacenter {self.name} has not set up its ACLs yet")
+        return [_mark_token(int(token.create_time))]

@@ -1,0 +1,246 @@
+"""A secondary datacenter keeps its copies while the primary one is another cluster, and reports the state of its replication."""
+
+import contextlib
+import re
+import shutil
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from discovery.cli.client import Client
+from discovery.cli.endpoint import Endpoint
+from discovery.features.diagnostics.doctor.cluster import check_raft
+from tests.cli.programs import Result, run
+
+from .agents import HTTP_PORT, Agent, until
+from .test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
+from .test_mesh_datacenters import create_servers, is_allowed, read_roots, send, wait_for_same_root
+from .test_replication import ACL, WRITE, create, list_names, run_datacenters, wait_for_access
+from .virtual_agents import current_links
+
+REMOTE_TOKENS = '-hcl=acl { enable_token_replication = false token_ttl = "1s" }'
+PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
+REPLACED = "dc1 is another cluster or an empty one"
+
+
+@contextlib.contextmanager
+def started(*agents: Agent) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for agent in agents:
+            stack.callback(agent.start().kill)
+        yield
+
+
+def operate(agent: Agent, action: str, token: str = MANAGEMENT) -> Result:
+    return run("operator", "replication", action, f"-http-addr={agent.address}:{HTTP_PORT}", f"-token={token}")
+
+
+def list_findings(agent: Agent, level: str) -> list[str]:
+    client = Client(Endpoint(host=agent.address, port=HTTP_PORT, token=MANAGEMENT))
+    target: Any = SimpleNamespace(is_responding=True, client=client)
+    return [f"{each.subject} {each.text}" for each in check_raft(target) if each.level == level]
+
+
+def read_metrics(agent: Agent, name: str) -> list[float]:
+    text = agent.exchange("GET", f"/v1/agent/metrics?format=prometheus&token={MANAGEMENT}")[2].decode()
+    return [float(value) for value in re.findall(rf"(?m)^consul_(?:\w+_)?replication_{name}\S* (\S+)$", text)]
+
+
+def save(agent: Agent) -> bytes:
+    return agent.exchange("GET", f"/v1/snapshot?token={MANAGEMENT}")[2]
+
+
+def restore(agent: Agent, snapshot: bytes) -> None:
+    agent.exchange("PUT", f"/v1/snapshot?token={MANAGEMENT}", snapshot, timeout=60)
+
+
+def rebuild(primary: Agent, secondary: Agent) -> None:
+    primary.kill()
+    node_id = (primary.data_dir / "node-id").read_text().strip()
+    shutil.rmtree(primary.data_dir)
+    primary.flags += (f"-node-id={node_id}", f"-retry-join-wan={secondary.address}")
+    wait_for_access(primary.start(), MANAGEMENT, is_granted=True)
+
+
+def wait_for_errors(secondary: Agent, text: str | None) -> None:
+    """Wait until each replication has failed with `text`, or until none fails."""
+
+    def has_errors() -> bool:
+        status, report = call(secondary, "GET", "operator/replication")
+        errors = [each["Error"] for each in report["Replications"]] if status == 200 else []
+        return bool(errors) and all(text in error if text else not error for error in errors)
+
+    until(has_errors, f"the error {text} of each replication", 90)
+
+
+def write_denial(primary: Agent, secondary: Agent) -> None:
+    send(primary, "POST", "connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
+    until(lambda: call(secondary, "GET", "connect/intentions")[1][:1] and not is_allowed(secondary, "web", "db"), "the denial")
+
+
+def describe_copies(agent: Agent) -> list[object]:
+    roots = [root["ID"] for root in read_roots(agent)["Roots"] if root["Active"]]
+    return [list_names(agent), [row["ID"] for row in send(agent, "GET", "connect/intentions")], roots]
+
+
+def check_copies_survive_until_the_restore(primary: Agent, secondary: Agent) -> None:
+    """Check the ACLs, which every kind of primary datacenter offers."""
+    create(primary, "policy", Name="keys", Rules=WRITE)
+    secret = create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"]
+    wait_for_access(secondary, secret, is_granted=True)
+    snapshot, names = save(primary), list_names(primary)
+    until(lambda: list_names(secondary) == names, "the copies")
+    rebuild(primary, secondary)
+    until(lambda: REPLACED in send(secondary, "GET", "acl/replication").get("LastErrorMessage", ""), "the error", 90)
+    assert list_names(secondary) == names
+    assert succeeds(secondary, "PUT", "kv/a", secret)
+
+    restore(primary, snapshot)
+    wait_for_access(secondary, create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"], is_granted=True)
+
+
+@pytest.mark.parametrize("flags", [(), (REMOTE_TOKENS,)], ids=["copied tokens", "remote tokens"])
+def test_secondary_keeps_its_copies_until_the_restore(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    with run_datacenters(*create_servers(tmp_path, ACL, PROMETHEUS, *flags)) as (primary, secondary):
+        create(primary, "policy", Name="keys", Rules=WRITE)
+        create(primary, "role", Name="team")
+        secret = create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"]
+        wait_for_access(secondary, secret, is_granted=True)
+        write_denial(primary, secondary)
+        wait_for_same_root(primary, secondary)
+        snapshot, copies = save(primary), describe_copies(primary)
+        assert read_metrics(secondary, "primary_replaced") == [0]
+
+        rebuild(primary, secondary)
+        foreign = create(primary, "token", Policies=[{"Name": "global-management"}])["SecretID"]
+        wait_for_errors(secondary, REPLACED)
+        assert describe_copies(secondary) == copies
+        assert [succeeds(secondary, "PUT", "kv/a", each) for each in (secret, foreign)] == [True, False]
+        assert REPLACED in call(secondary, "PUT", "acl/policy", {"Name": "lost"})[1]
+        assert REPLACED in call(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "lost"})[1]
+        assert REPLACED in secondary.log()
+        assert REPLACED in "".join(list_findings(secondary, "error"))
+        assert read_metrics(secondary, "primary_replaced") == [1]
+        assert send(secondary, "GET", "internal/ui/servers")["Servers"][0]["Replication"]["IsPrimaryReplaced"]
+        assert operate(secondary, "status").code == 2
+
+        restore(primary, snapshot)
+        wait_for_errors(secondary, None)
+        wait_for_access(secondary, create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"], is_granted=True)
+        assert describe_copies(secondary) == copies
+        assert operate(secondary, "status").code == 0
+
+
+def test_copies_survive_a_restart_and_a_restore_until_the_consent(tmp_path: Path) -> None:
+    primary, secondary = create_servers(tmp_path, ACL)
+    client = Agent(tmp_path, "c2", "-datacenter=dc2", ACL, '-hcl=primary_datacenter = "dc1"', f"-retry-join={secondary.address}")
+    with run_datacenters(primary, secondary), started(client):
+        weak_secrets = []
+        for name in ("operator", "acl"):
+            create(primary, "policy", Name=name, Rules=f'{name} = "write"')
+            weak_secrets.append(create(secondary, "token", Policies=[{"Name": name}])["SecretID"])
+        write_denial(primary, secondary)
+        wait_for_same_root(primary, secondary)
+        snapshot, copies = save(secondary), describe_copies(primary)
+        secondary.kill()
+        rebuild(primary, secondary)
+        wait_for_errors(secondary.start(), REPLACED)
+        restore(secondary, snapshot)
+        wait_for_errors(secondary, REPLACED)
+        assert describe_copies(secondary) == copies
+
+        until(lambda: REPLACED in operate(client, "status").err, "the report through the client agent")
+        for secret in weak_secrets:
+            assert "Permission denied" in operate(client, "accept-primary", secret).err
+        assert "send this request to a secondary one" in operate(primary, "accept-primary").err
+        assert operate(client, "accept-primary").code == 0
+        wait_for_errors(secondary, None)
+        assert describe_copies(secondary) == describe_copies(primary)
+
+
+def test_management_token_of_the_new_primary_can_consent(tmp_path: Path) -> None:
+    with run_datacenters(*create_servers(tmp_path, ACL, REMOTE_TOKENS)) as (primary, secondary):
+        wait_for_errors(secondary, None)
+        secondary.kill()
+        rebuild(primary, secondary)
+        secondary.start()
+        until(lambda: REPLACED in str(call(secondary, "PUT", "kv/a")[1]), "the refusal of all tokens")
+        for fields in ({}, {"Local": True, "Policies": [{"Name": "global-management"}]}):
+            assert operate(secondary, "accept-primary", create(primary, "token", **fields)["SecretID"]).code == 1
+        assert operate(secondary, "accept-primary").code == 0
+        wait_for_access(secondary, MANAGEMENT, is_granted=True)
+
+
+def test_primary_without_acls_is_recognized_by_each_new_leader(tmp_path: Path) -> None:
+    flags: tuple[str, ...] = ("-server", RAFT, '-hcl=primary_datacenter = "dc1" connect { enabled = false }')
+    primary = Agent(tmp_path, "p", *flags, "-bootstrap")
+    flags += ("-datacenter=dc2", "-bootstrap-expect=3", f"-retry-join-wan={primary.address}", "-retry-interval=1s")
+    first = Agent(tmp_path, "s0", *flags)
+    servers = [first, *(Agent(tmp_path, f"s{number}", *flags, f"-retry-join={first.address}") for number in (1, 2))]
+    entry = {"Kind": "service-defaults", "Name": "db"}
+
+    def has_entry() -> bool:
+        return succeeds(servers[0], "GET", "config/service-defaults/db", "")
+
+    with started(primary):
+        before_first_contact = save(primary.ready())
+        with started(*servers):
+            send(primary, "PUT", "config", entry)
+            until(has_entry, "the copy")
+            snapshot = save(primary)
+            restore(primary, before_first_contact)
+            until(lambda: call(servers[0], "GET", "config/service-defaults/db")[0] == 404, "the older state")
+            restore(primary, snapshot)
+            until(has_entry, "the newer state")
+
+            rebuild(primary, first)
+            (leader,) = (each for each in servers if each.address == first.leader())
+            leader.kill()
+            servers.remove(leader)
+            wait_for_errors(servers[0], REPLACED)
+            assert has_entry()
+            restore(primary, snapshot)
+            wait_for_errors(servers[0], None)
+
+
+@pytest.mark.parametrize("flags", [(), (REMOTE_TOKENS,)], ids=["copied tokens", "remote tokens"])
+def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: tuple[str, ...]) -> None:
+    primary, second = create_servers(tmp_path, ACL, *flags)
+    third = Agent(tmp_path, "s3", *second.flags, "-datacenter=dc3")
+    with run_datacenters(primary, second), started(third):
+        wait_for_access(third, MANAGEMENT, is_granted=True)
+        for agent in (second, third):
+            wait_for_same_root(primary, agent)
+        for agent in (primary, second, third):
+            agent.kill()
+            agent.flags += ('-hcl=primary_datacenter = "dc2"', f"-retry-join-wan={second.address}")
+        wait_for_access(second.start(), MANAGEMENT, is_granted=True)
+        create(second, "policy", Name="later")
+        for agent in (third, primary):
+            agent.start()
+            until(partial(succeeds, agent, "GET", "acl/policy/name/later", MANAGEMENT), f"the copy in {agent.name}")
+
+
+def test_lag_and_errors_of_each_replication_are_reported(tmp_path: Path) -> None:
+    with run_datacenters(*create_servers(tmp_path, ACL, PROMETHEUS)) as (primary, secondary):
+        wait_for_same_root(primary, secondary)
+        wait_for_errors(secondary, None)
+        kinds = [line.split()[0] for line in list_findings(secondary, "ok") if "Replication from dc1 works" in line]
+        assert kinds == ["policies", "roles", "tokens", "roots", "entries"]
+        assert read_metrics(primary, "(?:lag_seconds|primary_replaced)") == []
+        assert "copies nothing" in operate(primary, "status").out
+
+        errors = read_metrics(secondary, "errors")
+        current_links().cut([primary], [secondary])
+        wait_for_errors(secondary, "No path")
+        assert min(read_metrics(secondary, "lag_seconds")) > 2
+        assert all(now > before for now, before in zip(read_metrics(secondary, "errors"), errors, strict=True))
+        assert len([line for line in list_findings(secondary, "warning") if "Replication from dc1" in line]) == len(kinds)
+        assert operate(secondary, "status").code == 2
+        current_links().heal_all()
+        wait_for_errors(secondary, None)
+        assert min(read_metrics(secondary, "lag_seconds")) <= 2
