@@ -40,7 +40,7 @@ groups:
       severity: critical
     annotations:
       summary: The primary datacenter is another cluster or an empty one, so this datacenter copies nothing
-      description: Restore a backup in the primary datacenter, or see "discovery operator replication accept-primary -help".
+      description: Run "discovery operator replication status" there, which names the ways to continue.
   - alert: DiscoveryReplicationBehind
     expr: '{__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
     labels:

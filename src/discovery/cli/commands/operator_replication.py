@@ -16,7 +16,7 @@ REPLICATION_PATH: Final = "/v1/operator/replication"
 def advise_consent(primary: str) -> str:
     """Return what an operator should do about a replaced primary datacenter."""
     return (
-        f'Restore a backup in {primary}. Or run "discovery operator replication accept-primary", '
+        f'Restore a backup in {primary}, which loses later changes. Or run "discovery operator replication accept-primary", '
         f"which deletes all copies that {primary} does not have."
     )
 

@@ -45,7 +45,8 @@ class PrimaryReplaced(RequestFailed):
     def __init__(self, primary: str) -> None:
         super().__init__(
             f"the primary datacenter {primary} is another cluster or an empty one, so this datacenter keeps its copies: restore a"
-            f' backup in {primary}, or run "discovery operator replication accept-primary" here to replace the copies'
+            f" backup in {primary}, which loses later changes, or run"
+            ' "discovery operator replication accept-primary" here, which loses the copies'
         )
 
 

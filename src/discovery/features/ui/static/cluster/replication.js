@@ -12,10 +12,11 @@ export function Replication({ reports }) {
   if (!report) return null;
   const { PrimaryDatacenter: primary, Replications: all } = report;
   if (report.IsPrimaryReplaced) {
-    const text = `${primary} is another cluster or an empty one, so this datacenter keeps its copies. Restore a backup in ${primary}.`;
+    const text = `${primary} is another cluster or an empty one, so this datacenter keeps its copies.`;
+    const advice = `Restore a backup in ${primary}, which loses later changes. Or accept it, which loses the copies:`;
     return html`
       <${Fact} title="Replication">
-        <${Statement} state="critical">${text} Or replace the copies: <code>discovery operator replication accept-primary</code><//>
+        <${Statement} state="critical">${text} ${advice} <code>discovery operator replication accept-primary</code><//>
       <//>`;
   }
   const behind = all.filter((each) => each.Error || each.LagSeconds > MAX_LAG_SECONDS);
