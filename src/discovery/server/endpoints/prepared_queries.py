@@ -31,9 +31,11 @@ from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
 from discovery.tasks import runtime
-from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-_log = logging.getLogger(__name__)
+_log = RateLimitedLog(logging.getLogger(__name__))
+_MAX_SILENCE_SECONDS: Final = 1.0
+"""Time after which a failover passes a silent server. DNS clients wait only a few seconds."""
 _HIDDEN: Final = "<hidden>"
 _NEAR_AGENT: Final = "_agent"
 _NEAR_ADDRESS: Final = "_ip"
@@ -169,7 +171,9 @@ class PreparedQueryExecutor:
             except DiscoveryError as error:
                 _log.warning(
                     "prepared query failed in datacenter, trying the next one",
-                    extra=fields(service=query.service.service, datacenter=datacenter, error=error),
+                    service=query.service.service,
+                    datacenter=datacenter,
+                    error=error,
                 )
                 continue
             is_filtered |= response.results_filtered_by_acls
@@ -233,7 +237,7 @@ def install(server: ServerContext, guard: Guard | None) -> None:
         store=server.store,
         datacenter=server.options.datacenter,
         rng=server.rng,
-        forward_to_datacenter=server.datacenters.call,
+        forward_to_datacenter=partial(server.datacenters.call, max_silence_seconds=_MAX_SILENCE_SECONDS),
         reachable_datacenters=server.datacenters.list_reachable_by_distance,
         guard=guard,
     )

@@ -15,7 +15,7 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Coordinate, NodeCoordinate
 from discovery.model.requests import DatacenterMap
 from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, parse_server
-from discovery.transport.rpc.datacenters import DatacenterForwarder
+from discovery.transport.rpc.datacenters import MAX_SILENCE_SECONDS, DatacenterForwarder
 
 
 class ForwardToDatacenter(Protocol):
@@ -48,9 +48,11 @@ class Datacenters:
                 addresses.setdefault(server.datacenter, []).append(server.rpc_address)
         self._forwarder.update(addresses)
 
-    async def call(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call(
+        self, datacenter: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float = MAX_SILENCE_SECONDS
+    ) -> Reply:
         """Call a method in another datacenter. Raises `DiscoveryError`, for example `NoPathToDatacenter`."""
-        return await self._forwarder.call(datacenter, method, request)
+        return await self._forwarder.call(datacenter, method, request, max_silence_seconds)
 
     def list_reachable(self) -> list[str]:
         """Return the other datacenters with a known live server, by name."""

@@ -127,6 +127,11 @@ class RpcPool:
         """Return the connection to the server at `ip:port`, and open it if necessary. Raises `NoReply`."""
         return self._connections.get(address) or await self._connect(address)
 
+    def count_received_bytes(self, address: str) -> int:
+        """Return how much the connection to a server has received, or -1 if there is none."""
+        connection = self._connections.get(address)
+        return -1 if connection is None else connection.received_bytes
+
     async def _is_consul(self, connection: "ServerConnection") -> bool:
         """Return whether the server is Consul. Ask once for each connection, because another program may take the address."""
         async with connection.identifying:

@@ -2,16 +2,24 @@
 
 If a server cannot be reached, the next one is tried. Each is tried once, because the remote servers themselves wait for their
 leader. Source: Consul's documented multi-datacenter behaviour.
+
+A server that is silent or has no leader costs one wait, not one for each request. If a read is slow, all servers of its datacenter
+are asked for their leader, until they name one. Meanwhile, calls skip those that have been silent for too long, and those
+without a leader if the same kind of call has failed for that reason. A slow server that sends anything is not silent.
 """
 
 import asyncio
 import random
-from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
 
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
+from discovery.model.query import is_blocking
+from discovery.model.requests import DCSpecificRequest
+from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
@@ -19,6 +27,13 @@ from .forwarder import ServerList, compute_timeout, parse_error
 from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")
+
+MAX_SILENCE_SECONDS: Final = 5.0
+"""Time without data after which calls skip a server, unless the caller has an alternative and chooses a shorter one."""
+_SLOW_SECONDS: Final = 0.25
+"""Time between two checks of the server while a read waits."""
+_PROBE_PAUSE_SECONDS: Final = 1.0
+_PROBE_TIMEOUT_SECONDS: Final = 10.0
 
 
 class DatacenterForwarder:
@@ -35,7 +50,7 @@ class DatacenterForwarder:
         for datacenter, addresses in servers.items():
             route = self._routes.get(datacenter)
             if route is None:
-                route = self._routes[datacenter] = _Route(self._dialer.for_datacenter(datacenter), self._rng)
+                route = self._routes[datacenter] = _Route(datacenter, self._dialer.for_datacenter(datacenter), self._rng)
             route.update(addresses)
         for datacenter, route in self._routes.items():
             if datacenter not in servers:
@@ -50,14 +65,15 @@ class DatacenterForwarder:
         for route in self._routes.values():
             route.servers.rebalance()
 
-    async def call(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
+    async def call(
+        self, datacenter: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float = MAX_SILENCE_SECONDS
+    ) -> Reply:
         """Execute a method in another datacenter. Raises `DiscoveryError`, for example `NoPathToDatacenter`."""
         self._on_call()
         route = self._get_route(datacenter)
-        timeout = compute_timeout(request)
 
         def call(address: str) -> Awaitable[Reply]:
-            return route.pool.call(address, method, request, timeout=timeout)
+            return route.call(address, method, request, max_silence_seconds)
 
         return await self._try_servers(route, call, repeatable=not method.write)
 
@@ -80,7 +96,7 @@ class DatacenterForwarder:
         await self._try_servers(route, restore, repeatable=False)
 
     async def close(self) -> None:
-        await asyncio.gather(*(route.pool.close() for route in self._routes.values()))
+        await asyncio.gather(*(route.close() for route in self._routes.values()))
 
     def _get_route(self, datacenter: str) -> "_Route":
         route = self._routes.get(datacenter)
@@ -113,11 +129,103 @@ class DatacenterForwarder:
 class _Route:
     """Servers of one datacenter, and the connections to them."""
 
-    def __init__(self, dialer: Dialer, rng: random.Random) -> None:
+    def __init__(self, datacenter: str, dialer: Dialer, rng: random.Random) -> None:
         self.dialer = dialer
         self.pool = RpcPool(dialer)
         self.servers = ServerList(rng)
+        self._round_trip_seconds = 0.0
+        """Duration of the fastest call. 0 before the first reply."""
+        self._probe_request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._silences: dict[str, tuple[float, int]] = {}
+        """Monotonic time since which a server owes a reply to its probe, and its received bytes at that time."""
+        self._leaderless: set[str] = set()
+        self._failed_without_leader: set[tuple[str, bool]] = set()
+        """Methods, with `allow_stale`. Other calls may need no leader, or may still succeed after an election."""
 
     def update(self, addresses: Sequence[str]) -> None:
         for address in self.servers.update(addresses):
             self.pool.disconnect(address)
+            cancel_task(self._end_probe(address))
+
+    async def close(self) -> None:
+        probes = list(self._probes.values())
+        self.update([])
+        await asyncio.gather(self.pool.close(), *probes, return_exceptions=True)
+
+    async def call(self, address: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float) -> Reply:
+        """Call a server like `RpcPool.call`, unless it is known to fail. A read also ends when the server becomes silent."""
+        kind = str(method), getattr(request, "allow_stale", False)
+        self._require_response(address, max_silence_seconds)
+        if address in self._leaderless and kind in self._failed_without_leader:
+            raise NoReply(address, sent=False, reason=NoLeader().text)
+        call = self._send(address, method, request, compute_timeout(request))
+        try:
+            return await (call if method.write or is_blocking(request) else self._watch(address, call, max_silence_seconds))
+        except RpcError as error:
+            if isinstance(parse_error(error.text, error.status), NoLeader):
+                self._failed_without_leader.add(kind)
+                self._start_probes()
+            raise
+
+    async def _send(self, address: str, method: Method[Request, Reply], request: Request, timeout: float) -> Reply:
+        started = runtime.monotonic()
+        reply = await self.pool.call(address, method, request, timeout)
+        seconds = runtime.monotonic() - started
+        self._round_trip_seconds = min(seconds, self._round_trip_seconds or seconds)
+        return reply
+
+    async def _watch(self, address: str, call: Coroutine[Any, Any, T], max_silence_seconds: float) -> T:
+        attempt = start_task(call, expected=(RpcError, NoReply))
+        try:
+            while not (await asyncio.wait([attempt], timeout=_SLOW_SECONDS))[0]:
+                self._start_probes()
+                self._require_response(address, max_silence_seconds)
+            return attempt.result()
+        finally:
+            cancel_task(attempt)
+            # The traceback of its exception refers to this frame.
+            del attempt
+
+    def _require_response(self, address: str, max_silence_seconds: float) -> None:
+        """Raise `NoReply` if a server has been silent for this time, in addition to a round trip."""
+        if address not in self._silences:
+            return
+        since, known_bytes = self._silences[address]
+        now, received_bytes = runtime.monotonic(), self.pool.count_received_bytes(address)
+        if received_bytes > known_bytes:
+            self._silences[address] = now, received_bytes
+        elif now - since >= max_silence_seconds + self._round_trip_seconds:
+            raise NoReply(address, sent=False, reason=f"no reply for {now - since:.0f} s")
+
+    def _start_probes(self) -> None:
+        # All at once, so that several silent servers cost one wait together.
+        for address in self.servers.in_order():
+            if address not in self._probes:
+                self._probes[address] = start_task(self._probe(address))
+
+    async def _probe(self, address: str) -> None:
+        """Record the state of a server until it has a leader."""
+        is_healthy = False
+        while not is_healthy:
+            self._silences.setdefault(address, (runtime.monotonic(), self.pool.count_received_bytes(address)))
+            with suppress(NoReply):
+                is_healthy = await self._has_leader(address)
+                del self._silences[address]
+                (self._leaderless.discard if is_healthy else self._leaderless.add)(address)
+            await asyncio.sleep(_PROBE_PAUSE_SECONDS)
+        self._end_probe(address)
+
+    async def _has_leader(self, address: str) -> bool:
+        """Return whether a server may have a leader. Raises `NoReply`."""
+        try:
+            return bool(await self._send(address, STATUS_LEADER, self._probe_request, _PROBE_TIMEOUT_SECONDS))
+        except RpcError:
+            return True
+
+    def _end_probe(self, address: str) -> asyncio.Task[None] | None:
+        self._silences.pop(address, None)
+        self._leaderless.discard(address)
+        if not self._leaderless:
+            self._failed_without_leader.clear()
+        return self._probes.pop(address, None)
