@@ -4,6 +4,7 @@ While the primary datacenter cannot be reached, known tokens stay valid, unless 
 the copies of a token, its policies and its roles are also compared with their originals, because replication may have stopped.
 """
 
+import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -18,11 +19,13 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
-from discovery.tasks import runtime
+from discovery.tasks import runtime, start_task
 
 from .sources import list_sources
 
 _CAPACITY: Final = 16_384
+_REFRESH_WAIT_SECONDS: Final = 1.0
+"""Time for which requests wait for the primary datacenter if they can use a cached token instead."""
 
 
 class CallDatacenter(Protocol):
@@ -50,14 +53,32 @@ class RemoteTokens:
         self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
         self._compared: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
         """Tokens whose copies were equal to the originals. Later changes of a copy come from the primary datacenter."""
+        self._refreshes: dict[str, tuple[float, asyncio.Task[None]]] = {}
+        """Running queries for cached tokens with their monotonic start times, the oldest first."""
 
     async def find(self, secret: str) -> TokenRow | None:
         """Return the global token of a secret, or None if there is none. It may have expired. Raises `DiscoveryError`."""
         known = self._known.get(secret)
         # A secret may become valid at any moment: the primary datacenter may not have created its first tokens yet.
-        if known is None or known.token is None or not self._is_fresh(known):
-            known = await self._fetch(secret)
-        return known.token
+        if known is None or known.token is None:
+            return (await self._fetch(secret)).token
+        if self._is_fresh(known):
+            return known.token
+        if self._options.denies_in_outage:
+            return (await self._fetch(secret)).token
+        if secret not in self._refreshes:
+            self._refreshes[secret] = runtime.monotonic(), start_task(self._refresh(secret), expected=(DiscoveryError,))
+        # The oldest query counts, so that an outage costs one wait for all tokens.
+        seconds = next(iter(self._refreshes.values()))[0] + _REFRESH_WAIT_SECONDS - runtime.monotonic()
+        if seconds > 0 and self._options.down_policy != "async-cache":
+            await asyncio.wait([self._refreshes[secret][1]], timeout=seconds)
+        return (self._known.get(secret) or await self._fetch(secret)).token
+
+    async def _refresh(self, secret: str) -> None:
+        try:
+            await self._fetch(secret)
+        finally:
+            del self._refreshes[secret]
 
     def has_current_copies(self, secret: str) -> bool:
         """Return whether `require_current_copies` has passed for a token within `acl.token_ttl`."""
