@@ -70,8 +70,8 @@ class ServerIdentityResolver:
         self.log = log
         self._clock = clock or runtime.current().clock.time
         self.uses = uses or TokenUseLog(self._clock())
-        self._primary = primary if not options.replicate_tokens or options.denies_in_outage else None
-        """Source that must confirm each token. None: the own state is sufficient."""
+        self._primary = primary
+        self._trusts_copies = options.replicate_tokens and not options.denies_in_outage
         self._is_state_outdated = is_state_outdated
         self._store = store
         self._options = options
@@ -92,11 +92,19 @@ class ServerIdentityResolver:
         Raises `DiscoveryError` if the token cannot be checked now.
         """
         await self._require_state()
+        stored = self._store.acl.find_token(secret)
         if self._primary is None:
-            return self._store.acl.find_token(secret)
-        token = await self._primary.find(self._select_confirmation(secret))
+            return stored
+        # The first copies include the anonymous token. Before them, an operator needs a token to set the replication token.
+        uses_copy = self._options.replicate_tokens and (
+            stored is not None or secret == ANONYMOUS_SECRET or ANONYMOUS_ACCESSOR in self._store.acl.tokens.rows
+        )
+        if uses_copy and self._trusts_copies:
+            return stored
+        # The primary datacenter does not know local tokens, but owns their policies.
+        token = await self._primary.find(ANONYMOUS_SECRET if uses_copy and (stored is None or stored.local) else secret)
         await self._require_state()
-        if token is not None and self._options.replicate_tokens:
+        if token is not None and uses_copy:
             token = self._store.acl.find_token(secret)
         if token is not None and self._options.denies_in_outage:
             await self._primary.require_current_copies(token, self._store.acl)
@@ -112,11 +120,6 @@ class ServerIdentityResolver:
                 " leader. Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
             )
 
-    def _select_confirmation(self, secret: str) -> str:
-        """Return the secret to ask the primary datacenter for. It does not know local tokens, but owns their policies."""
-        token = self._store.acl.find_token(secret)
-        return ANONYMOUS_SECRET if self._options.replicate_tokens and (token is None or token.local) else secret
-
     def find(self, secret: str) -> Identity:
         """Return the identity of a secret from the own state, which must not be half applied.
 
@@ -126,7 +129,7 @@ class ServerIdentityResolver:
             return EVERYONE
         secret, primary = secret or ANONYMOUS_SECRET, self._primary
         # Without replication, stored tokens are left over from a time with it.
-        if primary and not (self._options.replicate_tokens and primary.has_current_copies(secret)):
+        if primary and not (self._trusts_copies or (self._options.replicate_tokens and primary.has_current_copies(secret))):
             raise TokenUnknown
         return self._identify_valid(secret, self._store.acl.find_token(secret))
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from discovery.acl.explain import Source
-from discovery.acl.identities import identity_rules
+from discovery.acl.identities import GLOBAL_MANAGEMENT, identity_rules
 from discovery.acl.legacy import translate
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.state.acl import AccessControl
@@ -13,6 +13,9 @@ def list_sources(acl: AccessControl, token: TokenRow, datacenter: str) -> Iterat
     """Yield the text of all rules of a token in a datacenter: those of its policies, its roles and its identities."""
     for policy in acl.linked(token.policies, acl.policies):
         yield from _read_policy(policy, datacenter)
+    if GLOBAL_MANAGEMENT.id in token.policies and GLOBAL_MANAGEMENT.id not in acl.policies.rows:
+        # A new secondary datacenter has no copy yet. This policy cannot be deleted, and its rules never change.
+        yield from _read_policy(GLOBAL_MANAGEMENT, datacenter)
     if token.legacy_rules:
         yield Source("legacy rules", translate(token.legacy_rules))
     for name, rules in identity_rules(token, datacenter):
