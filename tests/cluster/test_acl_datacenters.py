@@ -7,6 +7,8 @@ from functools import partial
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from .agents import Agent, fresh_address, until
 
@@ -140,3 +142,10 @@ def test_cached_reply_of_another_datacenter_stays_with_its_token(datacenters: li
         permitted, other = (call(primary, "PUT", "acl/token", fields)[1]["SecretID"] for fields in pair)
         until(partial(is_visible, permitted, "stale"), "dc2 to accept the token")
         assert [is_visible(secret, "cached") for secret in (other, permitted, other)] == [False, True, False]
+
+
+def test_only_the_primary_datacenter_accepts_an_auth_method_with_global_tokens(datacenters: list[Agent]) -> None:
+    key = ec.generate_private_key(ec.SECP256R1()).public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    method = {"Name": "sso", "Type": "jwt", "Config": {"JWTValidationPubKeys": [key.decode()]}}
+    for agent, locality, status in ((0, "global", 200), (1, "global", 400), (1, "local", 200)):
+        assert call(datacenters[agent], "PUT", "acl/auth-method", method | {"TokenLocality": locality})[0] == status

@@ -89,7 +89,17 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
         raise InvalidRequest(f"MaxTokenTTL {ttl} cannot be more than {MAX_LIFETIME}")
     if method.token_locality not in ("", "local", _GLOBAL):
         raise InvalidRequest("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
+    _check_locality(service, method)
     return replace(method, max_token_ttl=ttl or None)
+
+
+def _check_locality(service: AclService, method: AuthMethod) -> None:
+    """Refuse global tokens in a secondary datacenter, where the replication would delete them."""
+    if method.token_locality == _GLOBAL and not service.is_primary:
+        raise InvalidRequest(
+            "Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter."
+            f" Use 'local', or create the method in {service.primary}"
+        )
 
 
 async def _delete_method(service: AclService, request: schema.AuthMethodDeleteRequest) -> bool:
@@ -154,6 +164,7 @@ async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.
     method = service.acl.auth_methods.rows.get(fold(login.auth_method))
     if method is None:
         raise DiscoveryError(f"ACL not found: auth method {quote(login.auth_method)} not found", status=403)
+    _check_locality(service, method)
     attributes = await verifier.verify(method, login.bearer_token)
     await service.server.replica.finish_entry()
     bindings = bind(_rules_of(service.acl, method.name), attributes, service.datacenter)
