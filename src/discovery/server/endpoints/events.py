@@ -1,5 +1,6 @@
 """Methods that work through gossip: user events and encryption keys. Also the changes for the event stream of the HTTP API."""
 
+import asyncio
 from functools import partial
 from typing import Final
 
@@ -8,7 +9,7 @@ import msgspec
 from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoPathToDatacenter, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.requests import (
     ChangesReply,
@@ -71,10 +72,19 @@ async def _operate_keyrings(server: ServerContext, gossip: Gossip, request: Keyr
     """Return one response for the WAN pool, and one for the LAN pool of each datacenter. Source: Consul's RPC."""
     if request.operation not in _KEYRING_OPERATIONS:
         raise InvalidRequest(f'Invalid keyring operation: "{request.operation}"')
+    known = {*server.datacenters.list_by_distance(), server.options.access.primary_datacenter}
+    others = [] if request.local_only or request.forwarded else sorted(known - {"", server.options.datacenter})
+    failed = [name for name in others if name not in server.datacenters.list_reachable()]
+    if failed and request.operation in ("use", "remove"):
+        # These datacenters may lack the new key, and could then never join again.
+        error = (
+            f"{NoPathToDatacenter().text}, so no key was changed. Start its servers, or remove them from the WAN pool with"
+            ' "force-leave -wan", which loses the connection to that datacenter'
+        )
+        return KeyringResponses(responses=[KeyringResponse(datacenter=name, error=error) for name in failed], known_leader=True)
     responses = list(await gossip.keyring(request))
-    if not (request.local_only or request.forwarded):
-        for datacenter in server.datacenters.list_reachable():
-            responses += await _forward(server, datacenter, request)
+    for forwarded in await asyncio.gather(*(_forward(server, name, request) for name in others)):
+        responses += forwarded
     return KeyringResponses(responses=responses, known_leader=True)
 
 
