@@ -3,8 +3,8 @@
 If a server cannot be reached, the next one is tried. Each is tried once, because the remote servers themselves wait for their
 leader. Source: Consul's documented multi-datacenter behaviour.
 
-A server that is silent or has no leader costs one wait, not one for each request. If a read is slow, all servers of its datacenter
-are asked for their leader, until they name one. Meanwhile, calls skip those that have been silent for too long, and those
+A server that is silent or has no leader costs one wait, not one for each request. If a read is slow, all servers of its
+datacenter are asked for their leader, until they name one. Meanwhile, calls skip those that have been silent too long, and those
 without a leader if the same kind of call has failed for that reason. A slow server that sends anything is not silent.
 """
 
@@ -219,9 +219,10 @@ class _Route:
     async def _has_leader(self, address: str) -> bool:
         """Return whether a server may have a leader. Raises `NoReply`."""
         try:
-            return bool(await self._send(address, STATUS_LEADER, self._probe_request, _PROBE_TIMEOUT_SECONDS))
+            leader = await self._send(address, STATUS_LEADER, self._probe_request, _PROBE_TIMEOUT_SECONDS)
         except RpcError:
             return True
+        return bool(leader)
 
     def _end_probe(self, address: str) -> asyncio.Task[None] | None:
         self._silences.pop(address, None)
