@@ -36,14 +36,15 @@ def put(address: str, path: str, body: object, token: str) -> int:
 
 def demo(folder: Path, stack: ExitStack) -> None:
     started = time.monotonic()
-    command = [sys.executable, "-m", "discovery", "init", f"-client={CLIENT}", *SERVERS]
-    subprocess.run(command, cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    init = [sys.executable, "-m", "discovery", "init"]
+    subprocess.run([*init, f"-client=client1={CLIENT}", *SERVERS], cwd=folder, stdout=subprocess.DEVNULL, check=True)
     say(f"`discovery init` created certificates, a gossip key, tokens and configuration files (in {folder})")
     for number, address in enumerate(SERVERS, 1):
         stack.enter_context(agent(folder, f"server{number}", address, configure(folder, address)))
     stack.enter_context(agent(folder, "client1", CLIENT, configure(folder, CLIENT)))
     token = (folder / "operator/management.token").read_text().strip()
     until("the client agent", lambda: put(CLIENT, "/v1/kv/greeting", "hello", token) == 200)
+    subprocess.run([*init, "-create-tokens"], cwd=folder, stdout=subprocess.DEVNULL, check=True)
     until("a refusal", lambda: put(CLIENT, "/v1/kv/greeting", "", "") == 403)
     say("the client agent writes a key with a token, and refuses that without one")
     service = {"Name": "web", "Port": 8080, "Address": CLIENT}

@@ -137,6 +137,12 @@ INITIAL_POLICIES: Final = {
     "metrics": InitialPolicy("metrics", "Metrics of all agents", 'agent_prefix "" { policy = "read" }\n'),
 }
 """Policies that `acl init` and `acl.initial_tokens` create, by the keys of that block."""
+REPLICATION_POLICY: Final = InitialPolicy(
+    "replication",
+    "Replication to secondary datacenters",
+    "# Secondary datacenters read the secrets of tokens, all intentions and entries, and have their intermediates signed.\n"
+    'acl = "write"\noperator = "write"\n',
+)
 
 
 def agent_recovery_rules(node: str) -> str:

@@ -27,6 +27,7 @@ from discovery.cli.certificates import (
 )
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.recommended import Cluster
+from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
 RECORD_FILE: Final = "cluster.json"
@@ -68,6 +69,13 @@ def list_hosts(role: str) -> list[str]:
     return sorted(file.parent.name for file in Path().glob(f"*/{role}.hcl"))
 
 
+def read_setting(path: Path, key: str) -> str:
+    """Return the first text for a key in a file that `init` has written. Empty if the file or the key is missing."""
+    text = read_file(str(path), "Error reading the settings").decode(errors="replace") if path.is_file() else ""
+    found = re.search(rf'(?m)^\s*{key}\s*=\s*"(.*?)"', text)
+    return found[1] if found else ""
+
+
 def create_gossip_key() -> str:
     """Return a random gossip key in Base64."""
     return base64.b64encode(runtime.create_secret(_GOSSIP_KEY_BYTES)).decode()
@@ -95,7 +103,7 @@ def create_tls_files(
     common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
     hosts = [common_name]
     if role != "cli":
-        hosts += ["localhost", "127.0.0.1", *([] if folder == SHARED_CLIENT else [folder])]
+        hosts += ["localhost", "127.0.0.1", *([] if folder == SHARED_CLIENT + cluster.suffix else [folder])]
     if role == "client" and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
         raise CommandError(f"A certificate for {folder} would let a client agent act as a server. Use its address.")
     names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))

@@ -19,6 +19,12 @@ class Cluster(NamedTuple):
     domain: str = "consul"
     config_dir: str = "/etc/discovery"
     backup_dir: str = "/var/lib/discovery/backups"
+    primary: str = ""
+    """Name of the primary datacenter, if that is another one."""
+    wan_servers: tuple[str, ...] = ()
+    """Servers of the other datacenters."""
+    suffix: str = ""
+    """End of the names of the folders that belong to no host. They differ between the datacenters of one directory."""
 
 
 _TLS: Final = """\
@@ -53,7 +59,7 @@ bind_addr = {address}
 acl {{
   enabled        = true
   default_policy = "deny"
-}}
+{replication}}}
 
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
 telemetry {{
@@ -105,6 +111,14 @@ dns_config {
   serve_stale_for = "1h"
 }
 """
+_SECONDARY: Final = """
+# Datacenter that owns the tokens, policies, intentions and roots of the mesh. The servers here have copies.
+primary_datacenter = {primary}
+"""
+_WAN: Final = """
+# Servers of the other datacenters.
+retry_join_wan = {servers}
+"""
 _PROMETHEUS: Final = """\
 # Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
 # Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
@@ -142,14 +156,19 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         if role == "server"
         else "Client agent for a machine that runs services. It registers them, and forwards requests to the servers.",
         config_dir=cluster.config_dir,
+        replication="\n  enable_token_replication = true\n" if cluster.primary and role == "server" else "",
         tls=format_tls(cluster.config_dir),
         datacenter=json.dumps(cluster.datacenter),
         domain=json.dumps(cluster.domain),
         servers=json.dumps(cluster.servers),
         address=json.dumps(address or (_PRIVATE_IPV6 if is_ipv6 else "{{ GetPrivateIP }}")),
     )
+    if cluster.primary:
+        text += _SECONDARY.format(primary=json.dumps(cluster.primary))
     if role != "server":
         return text + _CLIENT
+    if cluster.wan_servers:
+        text += _WAN.format(servers=json.dumps(cluster.wan_servers))
     return text + _SERVER.format(
         count=len(cluster.servers),
         https_address=address or ("::" if is_ipv6 else "0.0.0.0"),
@@ -164,9 +183,12 @@ def format_tls(config_dir: str) -> str:
     return _TLS.format(config_dir=json.dumps(config_dir, ensure_ascii=False)[1:-1])
 
 
-def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], recovery_token: str) -> str:
-    """Return the secrets of a `server` or `client` as HCL. `tokens` has the keys `management`, `agent`, `dns` and `metrics`."""
-    own = {"agent": tokens["agent"], "dns": tokens["dns"], "agent_recovery": recovery_token}
+def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_tokens: Mapping[str, str], node: str = "") -> str:
+    """Return the secrets of a `server` or `client` as HCL. `tokens` has the keys `management`, `agent`, `dns` and `metrics`.
+
+    `own_tokens` are further keys of `acl.tokens`, or replace shared ones. `node` is the only node that its agent token may write.
+    """
+    own = {"agent": tokens["agent"], "dns": tokens["dns"], **own_tokens}
     blocks = {"tokens": own}
     if role == "server":
         own["initial_management"] = tokens["management"]
@@ -175,6 +197,7 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], recove
         "# Only the user of the agent may read this file.",
         "# The token agent_recovery works only with the agent that has this file, but also while no server responds.",
         f"encrypt = {json.dumps(gossip_key)}",
+        *(("# The token agent may register only this node.", f"node_name = {json.dumps(node)}") if node else ()),
         "acl {",
     ]
     for block, values in blocks.items():

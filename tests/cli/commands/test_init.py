@@ -1,10 +1,13 @@
 """Tests of `init`. The test of docs/running-a-cluster.md runs a cluster with its files."""
 
+import errno
 import json
+import shutil
 import stat
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -20,6 +23,8 @@ SERVERS = ("10.0.1.10", "10.0.1.11", "db.example.com")
 @pytest.fixture(autouse=True)
 def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    # Later runs call the servers, whose addresses here are only examples.
+    monkeypatch.setattr("discovery.cli.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable")))
 
 
 def load_certificate(path: str) -> x509.Certificate:
@@ -64,7 +69,7 @@ def test_secrets_reach_only_the_machines_that_need_them(capsys: pytest.CaptureFi
     assert find_folders_with(record["gossip_key"]) == agents
     assert {name: find_folders_with(secret) for name, secret in record["tokens"].items()} == {
         "management": {*SERVERS, "operator"},
-        "agent": agents,
+        "agent": agents - {"web1"},
         "dns": agents,
         "metrics": {*SERVERS, "prometheus"},
     }
@@ -123,6 +128,48 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
     assert changed == {*(f"{host}/server.hcl" for host in SERVERS), "client/client.hcl", "prometheus/prometheus.yml"}
 
 
+def test_named_client_has_its_own_node_name_and_token(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(["-client=10.0.1.20", "-client=web1.example.com", "-client=shop=web2", *SERVERS]) == 0
+    assert "do NOT exist yet" in capsys.readouterr().out
+    for folder, node in {"10.0.1.20": "10-0-1-20", "web1.example.com": "web1", "web2": "shop"}.items():
+        options = load_fragments(paths=[Path(folder)]).options
+        assert (options.node_name, find_folders_with(options.acl.tokens.agent)) == (node, {folder})
+    assert INIT(["-format=json", "-client=web3", *SERVERS]) == 0
+    assert json.loads(capsys.readouterr().out)["MissingTokens"] == ["Agent of node web3 in dc1"]
+    assert INIT(["-create-tokens"]) == 1
+    assert "network is unreachable" in capsys.readouterr().err
+
+
+def test_second_datacenter_shares_the_secrets_and_changes_no_file() -> None:
+    assert INIT(["-client=web1", *SERVERS]) == 0
+    before = read_all()
+    assert INIT(["-dc=dc2", "a"]) == 0
+    assert INIT(["-dc=dc2", "a", "b"]) == 0
+    assert before.items() <= read_all().items()
+    first, second, client = (load_fragments(paths=[Path(folder)]).options for folder in (SERVERS[0], "b", "client_dc2"))
+    assert (second.datacenter, second.primary_datacenter, second.retry_join_wan) == ("dc2", "dc1", SERVERS)
+    assert (second.acl.is_denying_by_default(), second.acl.enable_token_replication) == (True, True)
+    assert (client.datacenter, client.retry_join, client.encrypt) == ("dc2", ("a",), first.encrypt)
+    assert find_folders_with(second.acl.tokens.replication) == {"a", "b"}
+    for folder, name in (("b", "server"), ("client_dc2", "client")):
+        certificate = load_certificate(f"{folder}/tls/agent.pem")
+        certificate.verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
+        assert certificate.subject.rfc4514_string() == f"CN={name}.dc2.consul"
+
+
+def test_promotion_applies_to_all_later_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    assert [INIT([f"-dc=dc{number}", host]) for number, host in enumerate("abc", 1)] == [0, 0, 0]
+    promote = ["-promote", "-overwrite", "-dc=dc2", "b"]
+    assert INIT(promote) == 1
+    assert "would remain primary too" in capsys.readouterr().err
+    shutil.rmtree("a")
+    assert [INIT(each) for each in (["-promote", "-dc=dc2", "b"], promote, promote)] == [1, 0, 0]
+    assert [INIT(each) for each in (["-overwrite", "-dc=dc3", "c"], ["d"], ["-dc=dc1", "d"])] == [0, 1, 0]
+    loaded = [load_fragments(paths=[Path(host)]).options for host in "bcd"]
+    assert [(one.primary_datacenter, bool(one.retry_join_wan)) for one in loaded] == [("dc2", True)] * 3
+    assert loaded[2].acl.tokens.replication
+
+
 def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
     assert INIT(["-config-dir=/srv/discovery", "-backup-dir=/mnt/old", *SERVERS]) == 0
     assert INIT(["-overwrite", "-client=web1", *SERVERS]) == 0
@@ -169,6 +216,11 @@ def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
         (("-domain=../x", "a"), "not a DNS name"),
         (('-config-dir=/a"b', "a"), "not an absolute path"),
         (("-backup-dir=backups", "a"), "not an absolute path"),
+        (("-client=a.example.com", "a"), "would both be the node a"),
+        (("-client=x=b", "-client=x", "a"), "would both be the node x"),
+        (("-client=A_=b", "a"), "not a node name"),
+        (("-promote", "a"), "cluster.json is missing"),
+        (("-create-tokens",), "cluster.json is missing"),
         (("-days=0", "a"), "at least 1"),
     ],
 )
@@ -183,6 +235,11 @@ def test_invalid_arguments_write_nothing(arguments: tuple[str, ...], text: str, 
     [
         ("true", ("new",), "has more servers: 10.0.1.10 10.0.1.11 db.example.com"),
         ("true", ("-dc=dc2", *SERVERS, "new"), "needs the options -dc=dc1 -domain=consul"),
+        ("true", ("-dc=dc2", "-client=web1", "new"), "needs the options -dc=dc1"),
+        ("true", ("-dc=dc2", "-domain=other", "new"), "-domain=consul"),
+        ("true", ("-dc=dc2", "a", "b"), "Name an odd number"),
+        ("true", ("-dc=dc2", "-promote", "a"), "an existing secondary datacenter"),
+        ("true", ("-client=other=web1", *SERVERS), "is not for the node other"),
         ("true", (*SERVERS, "web1"), "web1 has the files of a client agent"),
         ("touch last", (*SERVERS, "new", "last"), "last exists and is not a directory"),
         ("rm cluster.json", (*SERVERS, "new"), "but cluster.json does not"),

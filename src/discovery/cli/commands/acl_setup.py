@@ -64,8 +64,8 @@ def _init(args: Arguments) -> None:
                 tokens["Management"] = client.put(_BOOTSTRAP_PATH).json()
             client = _authorize(client, tokens["Management"])
         with error_context("Error creating the tokens"):
-            tokens["Agent"] = _create_token(client, *INITIAL_POLICIES["agent"])
-            tokens["DNS"] = _create_token(client, *INITIAL_POLICIES["dns"])
+            tokens["Agent"] = create_token(client, *INITIAL_POLICIES["agent"])
+            tokens["DNS"] = create_token(client, *INITIAL_POLICIES["dns"])
             if args.flag("anonymous-read"):
                 _allow_anonymous_reads(client)
     finally:
@@ -101,14 +101,15 @@ def _authorize(client: Client, token: dict[str, Any]) -> Client:
     return client.with_token(token["SecretID"])
 
 
-def _create_token(client: Client, policy: str, description: str, rules: str) -> dict[str, Any]:
-    """Create a token with a policy. An existing policy with this name is used as it is."""
+def create_token(client: Client, policy: str, description: str, rules: str, **fields: str) -> dict[str, Any]:
+    """Create a token with a policy and further `fields`. An existing policy with this name is used as it is."""
     names = {item["Name"] for item in client.get("/v1/acl/policies").json()}
     if policy in names:
         print(f'The new token has the existing policy "{policy}". Check its rules with `acl policy read`.', file=sys.stderr)
     else:
         client.put("/v1/acl/policy", {"Name": policy, "Description": description, "Rules": rules})
-    token: dict[str, Any] = client.put("/v1/acl/token", {"Description": description, "Policies": [{"Name": policy}]}).json()
+    body = {"Description": description, "Policies": [{"Name": policy}], **fields}
+    token: dict[str, Any] = client.put("/v1/acl/token", body).json()
     return token
 
 

@@ -2,12 +2,14 @@
 
 The command writes one folder for each host, one for the operator and one for Prometheus. If it runs again in the same directory,
 it creates what is missing, with the same authority and secrets. It prepares all files before it writes the first one.
+
+Each run is for one datacenter. The first run creates the primary one, and a run with a new `-dc` adds a secondary one.
 """
 
 import ipaddress
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +23,7 @@ from discovery.cli.certificates import (
     Authority,
     replace_file,
 )
+from discovery.cli.client import RequestError, StatusError, error_context
 from discovery.cli.cluster_files import (
     GOSSIP_KEY_FILE,
     RECORD_FILE,
@@ -32,9 +35,11 @@ from discovery.cli.cluster_files import (
     is_ip,
     list_hosts,
     open_authority,
+    read_setting,
     write_new_files,
 )
-from discovery.cli.errors import CommandError
+from discovery.cli.cluster_tokens import HostToken, create_missing, read_token
+from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.recommended import Cluster, format_configuration, format_https_address, format_prometheus, format_secrets
@@ -51,7 +56,7 @@ _DIRECTORY: Final = re.compile(r"(?:/[\w.@:+-]+)+")
 _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
-# Settings of the command line for this cluster. Load them in bash or zsh with:  . operator/env.sh
+# Settings of the command line for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
 discovery_files=$(CDPATH= cd "$(dirname "${{BASH_SOURCE[0]:-$0}}")" && pwd)
 export CONSUL_HTTP_ADDR="https://{address}"
 export CONSUL_CACERT="$discovery_files/tls/ca.pem"
@@ -66,15 +71,15 @@ _NEXT_STEPS: Final = """\
 
 ==> When all servers run, use the cluster from here:
 
-      . operator/env.sh
+      . {operator}/env.sh
       {program} members
 
-==> Open the web interface through SSH, and log in with the token in operator/management.token:
+==> Open the web interface through SSH, and log in with the token in {operator}/management.token:
 
       ssh -N -L 8500:127.0.0.1:8500 {server}
       http://localhost:8500/ui/
 
-    Without SSH, import operator/{browser_file} (password: {password}) and the authority operator/tls/ca.pem into your browser:
+    Without SSH, import {operator}/{browser_file} (password: {password}) and the authority {operator}/tls/ca.pem in your browser:
 
       https://{address}/ui/
 
@@ -82,59 +87,138 @@ _NEXT_STEPS: Final = """\
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
 
 
-class _Record(msgspec.Struct, frozen=True):
+class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a later run needs to add hosts to the same cluster."""
 
     datacenter: str
+    """Datacenter of the first run."""
     domain: str
     gossip_key: str
     tokens: dict[str, str]
     config_dir: str
     backup_dir: str
+    promoted: str = ""
+    """Primary datacenter, if that is no longer the first one."""
+
+    def get_primary(self) -> str:
+        return self.promoted or self.datacenter
+
+    def get_suffix(self, datacenter: str) -> str:
+        """Return `Cluster.suffix`. No host has an underscore in its name."""
+        return "" if datacenter == self.datacenter else f"_{datacenter}"
 
 
 def _init(args: Arguments) -> None:
     former = _read_record() if Path(RECORD_FILE).exists() else None
-    cluster, clients = _parse_arguments(args, former)
-    _check_directory(cluster, clients)
+    if args.flag("create-tokens"):
+        _create_all_tokens(args, former)
+        return
+    datacenters = _find_datacenters(former)
+    cluster, clients = _parse_arguments(args, former, datacenters)
+    _check_directory(cluster, list(clients), datacenters)
     record, authority, files = _open_cluster(cluster, former)
     settings: Files = {}
+    shared, operator, prometheus = (name + cluster.suffix for name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS))
+    known_secrets = (read_setting(Path(host, "secrets.hcl"), "replication") for host in cluster.servers)
+    replication = next(filter(None, known_secrets), runtime.create_uuid())
     roles = dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
     for host, role in roles.items():
         address = host if is_ip(host) else ""
-        name = "" if address or host == SHARED_CLIENT else host
+        name = "" if address or host == shared else host
+        own_tokens, node = {"agent_recovery": runtime.create_uuid()}, clients.get(host, "")
+        if node:
+            own_tokens["agent"] = runtime.create_uuid()
+        elif role == "server" and cluster.primary:
+            own_tokens["replication"] = replication
         files |= create_tls_files(cluster, authority, host, role, args.number("days"))
-        files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, runtime.create_uuid()).encode()
+        files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
-    for folder in (_OPERATOR, _PROMETHEUS):
-        files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == _OPERATOR)
-    files[Path(_OPERATOR, "management.token")] = f"{record.tokens['management']}\n".encode()
-    files[Path(_PROMETHEUS, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
-    settings[Path(_OPERATOR, "env.sh")] = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0])).encode()
-    settings[Path(_PROMETHEUS, "prometheus.yml")] = format_prometheus(cluster).encode()
+    for folder in (operator, prometheus):
+        files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == operator)
+    files[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
+    files[Path(prometheus, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
+    environment = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0]), operator=operator)
+    settings[Path(operator, "env.sh")] = environment.encode()
+    settings[Path(prometheus, "prometheus.yml")] = format_prometheus(cluster).encode()
 
     new = {path: data for path, data in (files | settings).items() if not os.path.lexists(path)}
     different = [path for path, data in settings.items() if path not in new and read_file(str(path), "Error comparing") != data]
     replaced, kept = (different, []) if args.flag("overwrite") else ([], different)
+    # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
+    earlier = _list_tokens(record)
     write_new_files(new)
     for path in replaced:
         replace_file(path, settings[path])
     if args.flag("overwrite") and former not in (None, record):
         replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
     changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
+    tokens = [token for token in _list_tokens(record) if token not in earlier]
+    is_done, report = _create_new_tokens(tokens, former and record)
     result = {"Created": list(map(str, new)), "Replaced": list(map(str, replaced)), "Different": list(map(str, kept))}
-    print_result(args, _describe(cluster, changed, kept), result)
+    result |= {"CreatedTokens": [], "MissingTokens": []}
+    result["CreatedTokens" if is_done else "MissingTokens"] = [token.description for token in tokens]
+    print_result(args, _describe(cluster, changed, kept, report), result)
+
+
+# --- Tokens ---------------------------------------------------------------------------------------------------------
+
+
+def _list_tokens(record: _Record) -> list[HostToken]:
+    """Return the tokens of all folders that the servers do not create. A promoted datacenter needs no replication token."""
+    tokens = (read_token(folder, datacenter) for folder, datacenter in _find_datacenters(record).items())
+    return list(dict.fromkeys(token for token in tokens if token and (token.node or token.datacenter != record.get_primary())))
+
+
+def _send_tokens(tokens: Sequence[HostToken], record: _Record) -> list[HostToken]:
+    primary, datacenters = record.get_primary(), _find_datacenters(record)
+    servers = [host for host in list_hosts("server") if datacenters[host] == primary]
+    return create_missing(tokens, servers, _OPERATOR + record.get_suffix(primary), record.tokens["management"])
+
+
+def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> tuple[bool, list[str]]:
+    """Return whether the tokens exist now, and the lines for the operator. `record` None: the cluster is new."""
+    if not tokens:
+        return True, []
+    names, command = [f"      {token.description}" for token in tokens], f"{program_name()} init -create-tokens"
+    reason = "the servers do not run yet"
+    if record is not None:
+        try:
+            _send_tokens(tokens, record)
+            return True, ["==> These tokens were created:", "", *names, ""]
+        except StatusError as error:
+            raise CommandError(f"The files are written, but not all tokens: {error}. Correct that, and run: {command}") from None
+        except RequestError as error:
+            reason = f"no server of {record.get_primary()} responds ({error})"
+    steps = ["    The agents need them. When the servers run, create them:", "", f"      {command}", ""]
+    return False, [f"==> These tokens do NOT exist yet, because {reason}:", "", *names, "", *steps]
+
+
+def _create_all_tokens(args: Arguments, record: _Record | None) -> None:
+    if args.positional or set(args.explicit) - {"create-tokens", "format"}:
+        raise UsageError("-create-tokens applies to all folders of this directory. Leave out the hosts and the other options")
+    if record is None:
+        raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory of `{program_name()} init`.")
+    with error_context("Error creating the tokens"):
+        names = [token.description for token in _send_tokens(_list_tokens(record), record)]
+    print_result(args, "\n".join(f"==> Created: {name}" for name in names) or "==> All tokens exist.", {"CreatedTokens": names})
 
 
 # --- Arguments ------------------------------------------------------------------------------------------------------
 
 
-def _parse_arguments(args: Arguments, former: _Record | None) -> tuple[Cluster, tuple[str, ...]]:
-    """Return the cluster, and the folders of client agents, including those of earlier runs."""
-    servers, clients = tuple(map(_parse_host, args.positional)), tuple(map(_parse_host, args.texts("client")))
-    check_names(servers, clients, args.text("dc"))
-    hosts = servers + clients
-    if len({":" in host for host in hosts if is_ip(host)}) > 1:
+def _find_datacenters(record: _Record | None) -> dict[str, str]:
+    """Return the datacenter of each folder with the files of an agent."""
+    files = {host: Path(host, f"{role}.hcl") for role in ("server", "client") for host in list_hosts(role)}
+    return {host: read_setting(file, "datacenter") or record.datacenter for host, file in files.items()} if record else {}
+
+
+def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mapping[str, str]) -> tuple[Cluster, dict[str, str]]:
+    """Return the cluster, and the folders of its client agents with their node names, including those of earlier runs."""
+    named = [(_parse_host(host), node) for node, _, host in (text.rpartition("=") for text in args.texts("client"))]
+    servers, clients, datacenter = tuple(map(_parse_host, args.positional)), [host for host, _ in named], args.text("dc")
+    check_names(servers, clients, datacenter)
+    wan_servers = tuple(host for host in list_hosts("server") if datacenters.get(host, datacenter) != datacenter)
+    if len({":" in host for host in (*servers, *clients, *wan_servers) if is_ip(host)}) > 1:
         raise CommandError("The hosts have IPv4 and IPv6 addresses, which cannot reach each other. Use one kind for all hosts.")
     if not _DNS_NAME.fullmatch(args.text("domain")):
         raise CommandError(f"-domain={args.text('domain')} is not a DNS name in lower case")
@@ -145,9 +229,56 @@ def _parse_arguments(args: Arguments, former: _Record | None) -> tuple[Cluster, 
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
             raise CommandError(f"-{flag}={directory} is not an absolute path of letters, digits and the signs ._-@:+")
-    known = [host for host in list_hosts("client") if host not in servers]
-    cluster = Cluster(servers, args.text("dc"), args.text("domain"), directories["config-dir"], directories["backup-dir"])
-    return cluster, tuple(dict.fromkeys((*clients, *known, SHARED_CLIENT)))
+    primary, suffix = _choose_primary(args, former, datacenters), former.get_suffix(datacenter) if former else ""
+    for host in (*servers, *clients):
+        if former and datacenters.get(host, datacenter) != datacenter:
+            raise CommandError(f"{host} has files here, and needs the options -dc={datacenters[host]} -domain={former.domain}")
+    known = [host for host in list_hosts("client") if host not in servers and datacenters.get(host) == datacenter]
+    config_dir, backup_dir = directories["config-dir"], directories["backup-dir"]
+    cluster = Cluster(servers, datacenter, args.text("domain"), config_dir, backup_dir, primary, wan_servers, suffix)
+    shared = SHARED_CLIENT + suffix
+    nodes = _name_nodes(dict(named) | {host: "" for host in known if host not in (*clients, shared)}, servers)
+    return cluster, nodes | {shared: ""}
+
+
+def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mapping[str, str]) -> str:
+    """Return the primary datacenter, or an empty text if it is the one of this run."""
+    datacenter = args.text("dc")
+    if former is None:
+        if args.flag("promote"):
+            raise CommandError(f"-promote needs the directory with the files of all datacenters, but {RECORD_FILE} is missing")
+        return ""
+    primary, servers = former.get_primary(), {datacenters[host] for host in list_hosts("server")}
+    is_new = datacenter not in (primary, *servers)
+    # A forgotten or mistyped option must not add a datacenter to the wrong directory, or promote an empty one.
+    if former.domain != args.text("domain") or (is_new and "dc" not in args.explicit):
+        raise CommandError(f"The cluster in this directory needs the options -dc={primary} -domain={former.domain}")
+    if datacenter == primary:
+        return ""
+    if not args.flag("promote"):
+        return primary
+    if is_new or not args.flag("overwrite"):
+        raise CommandError("-promote replaces the settings of an existing secondary datacenter. Check -dc, and add -overwrite.")
+    if primary in servers:
+        raise CommandError(f"The servers of {primary} would remain primary too. Stop them for good, and delete their folders.")
+    return ""
+
+
+def _name_nodes(clients: Mapping[str, str], servers: Sequence[str]) -> dict[str, str]:
+    """Return the node name of each client agent. `clients` has the chosen ones, or empty texts."""
+    owners = {host.partition(".")[0]: host for host in servers if not is_ip(host)}
+    nodes = {}
+    for host, chosen in clients.items():
+        secrets = Path(host, "secrets.hcl")
+        derived = re.sub("[.:]", "-", host).strip("-") if is_ip(host) else host.partition(".")[0]
+        node = nodes[host] = read_setting(secrets, "node_name") if secrets.exists() else chosen or derived
+        if chosen not in ("", node):
+            raise CommandError(f"{secrets} is not for the node {chosen}. To get a new token with that name, delete the file.")
+        if node and not re.fullmatch(_LABEL, node):
+            raise CommandError(f"{node!r} is not a node name of at most 63 lower-case letters, digits and hyphens")
+        if node and owners.setdefault(node, host) != host:
+            raise CommandError(f"{host} and {owners[node]} would both be the node {node}. Choose a name with -client=NODE=HOST.")
+    return nodes
 
 
 def _parse_host(text: str) -> str:
@@ -166,9 +297,9 @@ def _parse_host(text: str) -> str:
     return name
 
 
-def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
+def _check_directory(cluster: Cluster, clients: Sequence[str], datacenters: Mapping[str, str]) -> None:
     """Refuse hosts that do not fit the files of earlier runs."""
-    known, count = list_hosts("server"), len(cluster.servers)
+    known, count = [host for host in list_hosts("server") if host not in cluster.wan_servers], len(cluster.servers)
     if not Path(RECORD_FILE).exists():
         if known and Path(GOSSIP_KEY_FILE).exists():
             raise CommandError("This directory is from `tls init`. Add hosts with that command, or use an empty directory.")
@@ -179,8 +310,8 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
             *filter(os.path.lexists, (*cluster.servers, *clients, _OPERATOR, _PROMETHEUS)),
         ]:
             raise CommandError(f"{others[0]} exists, but {RECORD_FILE} does not. Restore that file, or use an empty directory.")
-        if count % 2 == 0:
-            raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Name an odd number, usually 3 or 5.")
+    if count % 2 == 0 and cluster.datacenter not in datacenters.values():
+        raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Name an odd number, usually 3 or 5.")
     if missing := [host for host in known if host not in cluster.servers]:
         # A new server that does not know the others would form a cluster of its own.
         raise CommandError(
@@ -200,8 +331,8 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
         record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), tokens, cluster.config_dir, cluster.backup_dir)
     else:
         record = msgspec.structs.replace(former, config_dir=cluster.config_dir, backup_dir=cluster.backup_dir)
-    if (record.datacenter, record.domain) != (cluster.datacenter, cluster.domain):
-        raise CommandError(f"The cluster in this directory needs the options -dc={record.datacenter} -domain={record.domain}")
+    if not cluster.primary and cluster.datacenter != record.get_primary():
+        record = msgspec.structs.replace(record, promoted=cluster.datacenter)
     authority, files = open_authority(cluster.domain, may_create=former is None)
     return record, authority, files | {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
 
@@ -216,11 +347,11 @@ def _read_record() -> _Record:
     return record
 
 
-def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path]) -> str:
+def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], tokens: Sequence[str]) -> str:
     targets = {
-        SHARED_CLIENT: f"every other machine with a client agent, {cluster.config_dir}",
-        _OPERATOR: "your workstation only",
-        _PROMETHEUS: "the machine of Prometheus, /etc/prometheus (or add the job to your prometheus.yml)",
+        SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
+        _OPERATOR + cluster.suffix: "your workstation only",
+        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job to your prometheus.yml)",
     }
     lines = ["==> Copy the content of each folder:" if changed else "==> No file was written.", ""]
     if changed:
@@ -231,6 +362,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path]) ->
         lines += [f"      {path}" for path in kept] + [""]
     steps = _NEXT_STEPS.format(
         program=program_name(),
+        operator=_OPERATOR + cluster.suffix,
         config_dir=cluster.config_dir,
         backup_dir=cluster.backup_dir,
         server=cluster.servers[0],
@@ -238,7 +370,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path]) ->
         browser_file=BROWSER_FILE,
         password=BROWSER_PASSWORD,
     )
-    return "\n".join([*lines, steps])
+    return "\n".join([*lines, *tokens, steps])
 
 
 INIT: Final = Action(
@@ -247,14 +379,17 @@ INIT: Final = Action(
     _init,
     (
         FORMAT,
-        Flag("client", FlagType.LIST, "Client agent that gets its own certificate and recovery token. May be repeated."),
-        Flag("dc", help="Datacenter of the agents.", default=_DEFAULTS.datacenter),
+        Flag("client", FlagType.LIST, "Client agent with its own certificate and tokens, as HOST or NODE=HOST. May be repeated."),
+        Flag("dc", help="Datacenter of the agents. A new one becomes a secondary datacenter.", default=_DEFAULTS.datacenter),
         Flag("domain", help="Domain of the agents.", default=_DEFAULTS.domain),
         Flag("days", FlagType.INT, "Validity of new certificates in days.", default=365),
         Flag("config-dir", help="Folder on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
         Flag("backup-dir", help="Folder on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
         Flag("overwrite", FlagType.BOOL, "Whether to replace settings that differ. Keys, certificates and tokens always remain."),
+        Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
+        Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
-    "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them.",
+    "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
+    "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter.",
 )

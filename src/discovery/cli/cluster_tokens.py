@@ -1,0 +1,71 @@
+"""Tokens that belong to single folders of `init`: those of named client agents, and those for replication.
+
+The servers create only the tokens that all hosts share. These others are created over the API, because their folders may be newer
+than the cluster.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from discovery.acl.identities import REPLICATION_POLICY
+from discovery.cli.client import Client, RequestError, StatusError
+from discovery.cli.cluster_files import read_setting
+from discovery.cli.commands.acl_setup import create_token
+from discovery.cli.endpoint import Endpoint, TlsFiles
+from discovery.cli.recommended import HTTPS_PORT, format_https_address
+
+_TIMEOUT_SECONDS: Final = 10.0
+
+
+class HostToken(NamedTuple):
+    """Agent token of `node`, or without a node the replication token of `datacenter`."""
+
+    secret: str
+    datacenter: str
+    node: str = ""
+
+    @property
+    def description(self) -> str:
+        return f"Agent of node {self.node} in {self.datacenter}" if self.node else f"Replication to {self.datacenter}"
+
+
+def read_token(folder: str, datacenter: str) -> HostToken | None:
+    """Return the token in a folder that the servers do not create, if there is one."""
+    path = Path(folder, "secrets.hcl")
+    node = read_setting(path, "node_name")
+    secret = read_setting(path, "agent" if node else "replication")
+    return HostToken(secret, datacenter, node) if secret else None
+
+
+def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:
+    """Create the tokens that do not exist at the first of `servers` that responds, and return them.
+
+    `operator` is the folder with the certificate. Raises `StatusError` if a server refuses, and `RequestError` if none responds.
+    """
+    files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
+    failure = RequestError("the primary datacenter has no folder of a server")
+    created = []
+    for host in servers:
+        endpoint = Endpoint(host, HTTPS_PORT, authority=format_https_address(host), tls=files, token=management)
+        try:
+            for token in tokens:
+                if _create(Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS), token):
+                    created.append(token)
+            return created
+        except RequestError as error:
+            if isinstance(error, StatusError) and error.status < 500:
+                raise
+            failure = error
+    raise failure
+
+
+def _create(client: Client, token: HostToken) -> bool:
+    if client.with_token(token.secret).get("/v1/acl/token/self", accept=(200, 403)).status == 200:
+        return False
+    fields = {"SecretID": token.secret, "Description": token.description}
+    if token.node:
+        client.put("/v1/acl/token", {**fields, "NodeIdentities": [{"NodeName": token.node, "Datacenter": token.datacenter}]})
+    else:
+        create_token(client, *REPLICATION_POLICY, **fields)
+    return True

@@ -1,0 +1,80 @@
+"""Agents with the files of `discovery init`: the tokens of named clients, and a second datacenter."""
+
+import contextlib
+import json
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.cli.cluster_files import read_setting
+from tests.cli.programs import run
+
+from .agents import Agent, fresh_address, until
+from .test_acl_datacenters import call, succeeds
+
+Start = Callable[[str, str], Agent]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts a node with the folder of a host."""
+
+    def start_agent(name: str, host: str) -> Agent:
+        for file in (tmp_path / host).glob("*.hcl"):
+            text = file.read_text().replace("/etc/discovery", str(tmp_path / host))
+            file.write_text(text.replace("/var/lib/discovery", str(tmp_path / name)))
+        agent = Agent(tmp_path, name, f"-config-dir={tmp_path / host}", address=host)
+        stack.callback(agent.kill)
+        return agent.start().ready()
+
+    with contextlib.ExitStack() as stack:
+        yield start_agent
+
+
+def init(folder: Path, *arguments: str) -> Any:
+    result = run("init", "-format=json", *arguments, folder=folder)
+    assert result.code == 0, result.err
+    return json.loads(result.out)
+
+
+def test_token_of_named_client_writes_only_its_node(tmp_path: Path, start: Start) -> None:
+    first, web, shop = (fresh_address() for _ in range(3))
+    assert init(tmp_path, f"-client=web={web}", first)["MissingTokens"] == ["Agent of node web in dc1"]
+    server, secret = start("s1", first), read_setting(tmp_path / web / "secrets.hcl", "agent")
+    admin = partial(call, server, token=(tmp_path / "operator/management.token").read_text().strip())
+    assert init(tmp_path, "-create-tokens") == {"CreatedTokens": ["Agent of node web in dc1"]}
+    assert init(tmp_path, "-create-tokens") == {"CreatedTokens": []}
+    start("web", web)
+    until(lambda: (admin("GET", "catalog/node/web")[1] or {"Node": {}})["Node"].get("TaggedAddresses"), "the client's own sync")
+    server_id = admin("GET", "catalog/node/s1")[1]["Node"]["ID"]
+    for path, body in (
+        ("register", {"Node": "s1"}),
+        ("register", {"Node": "web", "ID": server_id}),
+        ("deregister", {"Node": "s1"}),
+    ):
+        assert call(server, "PUT", f"catalog/{path}", body | {"Address": "192.0.2.66"}, token=secret)[0] == 403
+
+    # A revoked token must not return with the next host.
+    admin("DELETE", f"acl/token/{call(server, 'GET', 'acl/token/self', token=secret)[1]['AccessorID']}")
+    assert init(tmp_path, f"-client=shop={shop}", first)["CreatedTokens"] == ["Agent of node shop in dc1"]
+    assert not succeeds(server, "GET", "acl/token/self", secret)
+
+
+def test_one_command_adds_a_datacenter_with_replication(tmp_path: Path, start: Start) -> None:
+    first, second, web = (fresh_address() for _ in range(3))
+    init(tmp_path, first)
+    primary, management = start("s1", first), (tmp_path / "operator/management.token").read_text().strip()
+    intention = {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
+    assert call(primary, "POST", "connect/intentions", intention, token=management)[0] == 200
+    created = init(tmp_path, "-dc=dc2", f"-client=web={web}", second)["CreatedTokens"]
+    assert created == ["Replication to dc2", "Agent of node web in dc2"]
+    read = partial(call, start("s2", second), "GET", token=management)
+    start("web", web)
+    until(lambda: read("acl/replication")[1]["ReplicatedTokenIndex"], "the tokens")
+    until(lambda: "deny" in str(read("connect/intentions")), "the intention")
+    until(lambda: read("agent/connect/ca/leaf/db")[0] == 200, "a certificate")
+    until(lambda: (read("catalog/node/web")[1] or {"Node": {}})["Node"].get("TaggedAddresses"), "the client's own sync")
+    assert call(primary, "GET", "catalog/nodes?dc=dc2", token=management)[0] == 200
