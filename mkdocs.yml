@@ -78,6 +78,7 @@ nav:
   - Operations:
       - Set up:
           - running-a-cluster.md
+          - datacenters.md
           - kubernetes.md
           - sizing.md
           - read-replicas.md

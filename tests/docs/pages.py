@@ -16,6 +16,7 @@ from tests.transport.peers import find
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
+DATACENTERS_PAGE = DOCS / "datacenters.md"
 CONTINUATIONS = {
     "Open the web interface": [("ui.md", "Open it over HTTPS")],
     "Collect metrics": [("monitoring.md", "Prometheus and Grafana")],

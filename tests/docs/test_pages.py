@@ -6,11 +6,20 @@ import pytest
 
 from tests.cluster.network import network
 
-from .pages import CLUSTER_PAGE, DOCS, add_programs_to_path, needs_namespaces, read_commands, read_own_commands, run_commands
+from .pages import (
+    CLUSTER_PAGE,
+    DATACENTERS_PAGE,
+    DOCS,
+    add_programs_to_path,
+    needs_namespaces,
+    read_commands,
+    read_own_commands,
+    run_commands,
+)
 
 pytestmark = needs_namespaces
 
-PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page != CLUSTER_PAGE and read_own_commands(page)]
+PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page not in (CLUSTER_PAGE, DATACENTERS_PAGE) and read_own_commands(page)]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
