@@ -345,6 +345,8 @@ def _with_waiting(operation: Callable[..., Any]) -> Any:
                 event = select.POLLIN if isinstance(error, ssl.SSLWantReadError) else select.POLLOUT
             finally:
                 connection.settimeout(timeout)
+            # Unlike uvloop, the virtual loop leaves Nagle's algorithm on, and a delayed acknowledgement takes real time.
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             _wait_for_socket(connection, event)
 
     return call
