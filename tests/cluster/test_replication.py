@@ -30,6 +30,8 @@ def run_datacenters(primary: Agent, secondary: Agent) -> Iterator[tuple[Agent, A
 @pytest.fixture
 def servers(tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
     with run_datacenters(*create_servers(tmp_path, ACL)) as agents:
+        # The management token works before the first copies.
+        until(lambda: call(agents[1], "GET", "acl/replication")[1]["ReplicatedTokenIndex"], "the copies of the tokens")
         yield agents
 
 

@@ -65,6 +65,9 @@ def run_datacenters(folder: Path) -> Iterator[dict[str, Agent]]:
             agent.start()
         for agent in agents:
             until(partial(succeeds, agent, "PUT", "kv/a", MANAGEMENT), f"{agent.name} to accept the management token")
+            # The management token works before the first copies.
+            until(partial(succeeds, agent, "GET", "acl/policy/name/global-management", MANAGEMENT), "the policies")
+            until(partial(succeeds, agent, "GET", f"acl/token/{ANONYMOUS}", MANAGEMENT), "the tokens")
         yield {agent.name: agent for agent in agents}
 
 
