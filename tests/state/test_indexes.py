@@ -171,7 +171,7 @@ WRITES: list[tuple[str, c.Command, set[str]]] = [
     (
         "service changes",
         update("n1", service=service("web", tags=["a"], port=81)),
-        {"services with meta", *WEB, *N1, *UI},
+        {"services", "services with meta", *WEB, *N1, *UI},
     ),
     (
         "service gets new tags",
@@ -186,7 +186,7 @@ WRITES: list[tuple[str, c.Command, set[str]]] = [
     (
         "instance is created on a different node",
         update("n2", "10.0.0.2", service=service("web", tags=["a"])),
-        {"services with meta", "node n2", *WEB, *UI},
+        {"services", "services with meta", "node n2", *WEB, *UI},
     ),
     (
         "different service is created on the node",
@@ -201,7 +201,7 @@ WRITES: list[tuple[str, c.Command, set[str]]] = [
     (
         "service becomes native",
         update("n2", "10.0.0.2", service=service("db", connect=m.Connect(native=True))),
-        {"services with meta", "health db", "connect db", "node n2", *UI},
+        {"services", "services with meta", "health db", "connect db", "node n2", *UI},
     ),
     (
         "instance is deregistered",

@@ -33,7 +33,6 @@ from .catalog import (
     CHECKS,
     MIN_ID_PREFIX,
     NODES,
-    SERVICE_NAMES,
     SERVICES,
     Catalog,
     connect_topic,
@@ -130,8 +129,8 @@ class CatalogReads:
     # --- Services -----------------------------------------------------------------------------------------------------
 
     def services(self) -> QueryResult[dict[str, list[str]]]:
-        """Return all service names with the tags of their instances."""
-        return self._topics.read(self._catalog.summaries.read_tags(), SERVICE_NAMES)
+        """Return all service names with their tags. The index rises with each instance: programs then read those again."""
+        return self._topics.read(self._catalog.summaries.read_tags(), SERVICES)
 
     def services_on_nodes(self, meta_filters: MetaFilters) -> QueryResult[Chunks[dict[str, list[str]]]]:
         """Return what `services` returns, but only for the instances on some nodes. The result is the only item of the list."""
