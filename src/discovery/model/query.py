@@ -54,6 +54,14 @@ def reduce_wait(request: Any, elapsed_seconds: float) -> Any:
     return replace(request, max_query_time=int(remaining_seconds * 1e9))
 
 
+def ask_leader_at_once(request: Any) -> Any:
+    """Return the request for a blocking query whose result has changed in a cache, but still has a lower index than the query.
+
+    Either the cache lags, or the index is from another cluster. A server would then wait for a further change.
+    """
+    return replace(request, allow_stale=False, max_stale_duration=0, max_query_time=1)
+
+
 async def resume_query(execute: Callable[[Any], Awaitable[Any]], request: Any) -> Any:
     """Execute a request that another Raft group has not finished. A blocking query waits only if its index is still the same.
 

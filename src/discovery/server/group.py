@@ -111,6 +111,7 @@ class Group(Generic[IdentitiesT]):
             default_wait=options.default_query_time,
             max_wait=options.max_query_time,
             finish_entry=replica.finish_entry,
+            catch_up=self._catch_up,
         )
         self.lock_delays = LockDelays(replica, store)
         self.dispatcher = Dispatcher(
@@ -130,6 +131,9 @@ class Group(Generic[IdentitiesT]):
             metrics=metrics,
             guard=self.guard,
         )
+
+    async def _catch_up(self) -> bool:
+        return await self.dispatcher.confirm_consistency()
 
     def attach(
         self, context: GroupContext, duties: LeaderTasks, limits: PortLimits, failed: Callable[[BaseException], None]

@@ -30,7 +30,7 @@ from discovery.model.delegate import WatchedReply
 from discovery.model.errors import DiscoveryError, ViewInvalid, is_unknown_method
 from discovery.model.identifiers import fold
 from discovery.model.methods import HEALTH_SERVICE_NODES
-from discovery.model.query import Topic, draw_wait
+from discovery.model.query import Topic, ask_leader_at_once, draw_wait
 from discovery.model.records import CheckServiceNode
 from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
 from discovery.state.lookup import narrow_instances
@@ -213,10 +213,8 @@ class Views:
             return WatchedReply(await forward(request))
         if self._is_suitable(request) and (found := await self._find_view(request)):
             view, identity = found
-            if request.min_query_index:
-                wait_ns = await self._wait(view, request, identity)
-                if wait_ns is not None:
-                    return await self._forward(replace(request, max_query_time=wait_ns), forward)
+            if request.min_query_index and (rest := await self._wait(view, request, identity)):
+                return await self._forward(rest, forward)
             if self._can_answer(view, request, identity):
                 return self._answer(view, request, identity)
         return await self._forward(request, forward)
@@ -281,9 +279,9 @@ class Views:
             and self._is_permitted(view, request, identity)
         )
 
-    async def _wait(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> int | None:
-        """Wait until a view can answer a blocking query. Else return the nanoseconds for which a server has to wait."""
-        options, min_index = self._options, request.min_query_index
+    async def _wait(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> ServiceSpecificRequest | None:
+        """Wait until a view can answer a blocking query. Else return the request for a server."""
+        options, min_index, first_index = self._options, request.min_query_index, view.index
         wait = draw_wait(
             request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
         )
@@ -299,13 +297,13 @@ class Views:
             view.waiting += 1
             stack.callback(_stop_waiting, view)
             while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
-                now, until = runtime.monotonic(), deadline
+                now, until, first_index = runtime.monotonic(), deadline, first_index or view.index
                 # Only a server can tell whether a higher index is from before a restore.
                 if self._can_answer(view, request, identity) and view.index >= min_index:
                     unusable_since = math.inf
                     is_over = now >= deadline and view.index == min_index and not view.key.datacenter
                     if view.index > min_index or is_over:
-                        return None if self._is_still_valid(request.token, identity) else 1
+                        return None if self._is_still_valid(request.token, identity) else replace(request, max_query_time=1)
                 else:
                     # To forward at once would send the queries of all agents of a lost server to the others.
                     unusable_since = min(unusable_since, now)
@@ -316,8 +314,12 @@ class Views:
                 await self._wait_for_change(view, woken, until - now)
         # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
         if token_changed.is_set() or (view.is_ended and view.index):
-            return 1
-        return max(1, int(min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf) * 1e9))
+            return replace(request, max_query_time=1)
+        if first_index < view.index < min_index and view.has_leader():
+            rest: ServiceSpecificRequest = ask_leader_at_once(request)
+            return rest
+        seconds = min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
+        return replace(request, max_query_time=max(1, int(seconds * 1e9)))
 
     async def _wait_for_change(self, view: _View, woken: asyncio.Event, seconds: float) -> None:
         watch = self._watches.watch([view.topic])

@@ -60,7 +60,9 @@ class _Commands:
         self._members = server.members
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
-        self._blocking_queries = BlockingQueries(server.store, server.rng, finish_entry=server.replica.finish_entry)
+        self._blocking_queries = BlockingQueries(
+            server.store, server.rng, finish_entry=server.replica.finish_entry, catch_up=server.dispatcher.confirm_consistency
+        )
         self._pending: dict[str, _PendingCommand] = {}
 
     async def send(self, request: a.SendRequest) -> a.CommandResult:

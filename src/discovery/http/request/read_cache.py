@@ -24,7 +24,7 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.query import reduce_wait
+from discovery.model.query import ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, keep_running, runtime, start_task
 from discovery.telemetry import fields
@@ -42,6 +42,8 @@ REMOTE_WAIT_NS: Final = 30 * 10**9
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _DEFAULT_WAIT_SECONDS: Final = 300.0
 _CATCH_UP_SECONDS: Final = 2.0
+_RECOVERY_WAIT_NS: Final = 5 * 10**9
+"""Duration of a refresh after an error. The servers may have been rebuilt, and have other data at a lower index."""
 
 
 class CachedReply(msgspec.Struct, frozen=True):
@@ -125,15 +127,17 @@ class ReadCache:
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
-            started, age = self._clock(), None
+            started, first_index, age = self._clock(), entry.reply.index, None
             is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
             if is_behind and await self._find_key(method, query) == key:
                 # Only a server can tell whether the higher index is from before a restore.
                 rest = msgspec.structs.replace(
                     query, min_query_index=request.min_query_index, max_query_time=request.max_query_time
                 )
+                has_changed = entry.reply.index != first_index
+                rest = ask_leader_at_once(rest) if has_changed else reduce_wait(rest, self._clock() - started)
                 try:
-                    return CachedReply(await self.delegate.call(method, reduce_wait(rest, self._clock() - started)), None)
+                    return CachedReply(await self.delegate.call(method, rest), None)
                 except DiscoveryError as error:
                     if is_refusal(error):
                         raise
@@ -214,10 +218,16 @@ class ReadCache:
         async def read(index: int) -> int | None:
             if self._clock() - entry.used_at >= UNUSED_SECONDS:
                 return None
-            query = msgspec.structs.replace(request, min_query_index=index, max_query_time=wait_ns)
+            has_failed = entry.failing_since is not None
+            query = msgspec.structs.replace(
+                request, min_query_index=index, max_query_time=_RECOVERY_WAIT_NS if has_failed else wait_ns
+            )
             reply = await self.delegate.call(method, query)
             if not self._is_current(key, entry):
                 return None
+            if has_failed and reply.index < index and not reply.known_leader:
+                # That server may only lag.
+                return index
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
             entry.update(entry.reply if is_shared and reply.index == index else reply)
             return int(reply.index)

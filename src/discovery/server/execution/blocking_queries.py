@@ -5,14 +5,17 @@ once. After the wait, the client gets the unchanged result. Source: Consul's doc
 
 If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards. A
 later query with an index of the replaced state returns after a short wait, so that a client that keeps its index does not spin.
+
+An index that the leader has not reached is from another cluster. Such a query returns with the next change of its result.
 """
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
-from discovery.model.query import QueryResult, Topic, draw_wait
+from discovery.model.query import QueryResult, draw_wait
 from discovery.model.requests import QueryOptions
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
@@ -27,10 +30,15 @@ async def _no_wait() -> None:
     """Return at once."""
 
 
+async def _is_always_current() -> bool:
+    return True
+
+
 class BlockingQueries:
     """Runs the blocking queries of a server. `default_wait` and `max_wait` are seconds.
 
-    `finish_entry` is awaited before each query: the store must not be read while an entry is half applied.
+    `finish_entry` is awaited before each query: the store must not be read while an entry is half applied. `catch_up`
+    waits until the store has all writes that have ended, and returns False if it cannot.
     """
 
     def __init__(
@@ -41,9 +49,11 @@ class BlockingQueries:
         default_wait: float = 300.0,
         max_wait: float = 600.0,
         finish_entry: Callable[[], Awaitable[None]] = _no_wait,
+        catch_up: Callable[[], Awaitable[bool]] = _is_always_current,
     ) -> None:
         self._store = store
         self._finish_entry = finish_entry
+        self._catch_up = catch_up
         self._rng = rng
         self._default_wait = default_wait
         self._max_wait = max_wait
@@ -89,14 +99,17 @@ class BlockingQueries:
         if result.index < min_index <= max(self._store.feed.started_at, self._store.kv.transferred_at):
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         watches = self._store.watches
-        restores = watches.restores
+        restores, first_index = watches.restores, result.index
         self.waiting += 1
         try:
             while result.index <= min_index and loop.time() < deadline and watches.restores == restores:
                 # While the query waits, it must not hold a long list.
-                topics = result.topics
+                index, watch = result.index, watches.watch(result.topics)
                 del result
-                await self._wait_for_change(topics, loop, deadline)
+                if min_index > self._store.index and await self._is_from_other_cluster(min_index, deadline):
+                    min_index = first_index
+                if index <= min_index:
+                    await self._wait_for_change(watch, loop, deadline)
                 scheduler = get_scheduler()
                 if not scheduler.has_time():
                     # One write may wake thousands of queries.
@@ -108,6 +121,13 @@ class BlockingQueries:
             self.waiting -= 1
         return result
 
+    async def _is_from_other_cluster(self, index: int, deadline: float) -> bool:
+        """Return whether the leader has not reached `index`. If only this server lags, the client must not get older data."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                return await self._catch_up() and index > self._store.index
+        return False
+
     def limit_wait(self, wait: float) -> float:
         """Return the seconds to wait, without the random part, for a query that requests `wait` seconds (0: default time)."""
         return min(wait, self._max_wait) if wait > 0 else self._default_wait
@@ -116,14 +136,13 @@ class BlockingQueries:
         """Return the time at which a query that starts at `now` times out, in seconds of the loop's clock."""
         return now + draw_wait(wait, self._rng, default=self._default_wait, limit=self._max_wait)
 
-    async def _wait_for_change(self, topics: Sequence[Topic], loop: asyncio.AbstractEventLoop, deadline: float) -> None:
+    async def _wait_for_change(self, watch: Watch, loop: asyncio.AbstractEventLoop, deadline: float) -> None:
         woken: asyncio.Future[None] = loop.create_future()
 
         def wake() -> None:
             if not woken.done():
                 woken.set_result(None)
 
-        watch: Watch = self._store.watches.watch(topics)
         watch.on_fire(wake)
         timer = loop.call_at(deadline, wake)
         try:
