@@ -91,3 +91,106 @@ def test_lagging_follower_returns_no_older_result(tmp_path: Path) -> None:
         (waiting,) = start_waiting(pool, {(follower, path): read((leader, path)).version})
         register(leader, "e")
         assert len(waiting.result().value) == 5
+
+
+# --- Changes of permissions ---
+
+MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
+ACL = f"""-hcl=primary_datacenter = "dc1"
+acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" }} }}"""
+READ_ALL = 'node_prefix "" { policy = "read" } service "web" { policy = "read" }'
+
+
+def manage(agent: Agent, method: str, path: str, body: object = None) -> Any:
+    return agent.http(method, f"/v1/{path}?token={MANAGEMENT}", body)
+
+
+def create_policy(agent: Agent, name: str, rules: str) -> Any:
+    """Return a link to the new policy."""
+    return {"ID": manage(agent, "PUT", "acl/policy", {"Name": name, "Rules": rules})["ID"], "Name": name}
+
+
+def read_indexes(queries: list[Query], count: int) -> dict[Query, int]:
+    """Wait until all queries return `count` instances with the same index, and return it for each."""
+
+    def agree() -> int:
+        results = [read(query) for query in queries]
+        return results[0].version if {(each.version, len(each.value)) for each in results} == {(results[0].version, count)} else 0
+
+    return dict.fromkeys(queries, until(agree, "the same result for all queries"))
+
+
+def test_next_query_after_a_change_of_permissions_returns_a_higher_index(tmp_path: Path, back_end: BackEnd) -> None:
+    with running(Cluster(tmp_path, 2, clients=1, flags=[ACL])) as cluster, background() as pool:
+        server = cluster.leader()
+        change = partial(manage, server, "PUT")
+        narrow, wide = create_policy(server, "narrow", ""), create_policy(server, "wide", READ_ALL)
+        role = change("acl/role", {"Name": "role", "Policies": [wide]})
+        token, bystander = change("acl/token", {"Policies": [narrow]}), change("acl/token", {"Policies": [narrow, wide]})
+        register(server, "a", MANAGEMENT)
+        paths = [f"/v1/{kind}/service/web?token={token['SecretID']}{mode}" for kind in ("health", "catalog") for mode in MODES]
+        queries = [(agent, path) for agent in cluster.agents for path in paths]
+        others = [(cluster.clients[0], f"/v1/health/service/web?token={bystander['SecretID']}{mode}") for mode in MODES]
+        undisturbed = start_waiting(pool, read_indexes(others, 1))
+        # With the second change, the token has the permissions of the bystander, whose results are cached with a lower index.
+        for count, make_change in (
+            (1, partial(change, f"acl/token/{token['AccessorID']}", {"Roles": [{"ID": role["ID"]}]})),
+            (0, partial(change, f"acl/role/{role['ID']}", {"Name": "role"})),
+            (1, partial(change, f"acl/token/{token['AccessorID']}", {"Policies": [narrow, wide]})),
+        ):
+            indexes = read_indexes(queries, 1 - count)
+            make_change()
+            back_end.sleep(1)
+            for query, index in indexes.items():
+                result = read(query, index)
+                assert (len(result.value), result.version > index) == (count, True)
+        assert not any(each.done() for each in undisturbed)
+        indexes = read_indexes(queries, 1)
+        waiting = start_waiting(pool, indexes)
+        manage(server, "DELETE", f"acl/policy/{wide['ID']}")
+        assert {(len(each.result().value), each.result().version > indexes[queries[0]]) for each in waiting} == {(0, True)}
+        assert not any(each.result().value for each in undisturbed)
+
+
+def test_index_of_permissions_waits_after_a_restore_and_is_not_that_of_a_key(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=[ACL])) as cluster, background() as pool:
+        server = cluster.leader()
+        policy = create_policy(server, "changing", "")
+        token = manage(server, "PUT", "acl/token", {"Policies": [policy]})["SecretID"]
+        register(server, "a", MANAGEMENT)
+        manage(server, "PUT", "kv/key", b"1")
+        manage(server, "PUT", f"acl/policy/{policy['ID']}", {**policy, "Rules": READ_ALL + ' key "key" { policy = "read" }'})
+        manage(server, "PUT", "snapshot", server.exchange("GET", f"/v1/snapshot?token={MANAGEMENT}")[2])
+        key = read((server, f"/v1/kv/key?token={token}"))
+        assert key.version == key.value[0]["ModifyIndex"] < read((server, f"/v1/kv/?recurse&token={token}")).version
+        paths = [f"/v1/{kind}/service/web?token={token}{mode}" for kind in ("health", "catalog") for mode in MODES]
+        waiting = start_waiting(pool, read_indexes([(agent, path) for agent in cluster.agents for path in paths], 1))
+        register(server, "b", MANAGEMENT)
+        assert {len(each.result().value) for each in waiting} == {2}
+
+
+@pytest.mark.parametrize("replicates", ["true", "false"])
+def test_index_of_permissions_is_that_of_the_own_datacenter(tmp_path: Path, replicates: str) -> None:
+    first = Cluster(tmp_path, 1, flags=[ACL])
+    (primary,) = first.servers
+    replication = f'-hcl=acl {{ enable_token_replication = {replicates} tokens {{ replication = "{MANAGEMENT}" }} }}'
+    (tmp_path / "2").mkdir()
+    second = Cluster(tmp_path / "2", 1, flags=[ACL, replication, "-datacenter=dc2", f"-retry-join-wan={primary.address}"])
+    with running(first), running(second), background() as pool:
+        (secondary,) = second.servers
+        for number in range(100):
+            manage(primary, "PUT", "kv/key", b"%d" % number)
+        policy = create_policy(primary, "changing", "")
+        token = manage(primary, "PUT", "acl/token", {})
+        manage(primary, "PUT", f"acl/token/{token['AccessorID']}", {"Policies": [policy]})
+        path = f"/v1/health/service/web?dc=dc2&token={token['SecretID']}"
+        until(lambda: manage(secondary, "GET", "acl/policy/name/changing"), "the copy of the policy")
+        register(secondary, "a", MANAGEMENT)
+        current_back_end().sleep(2)
+        indexes = read_indexes([(primary, path), (secondary, path)], 0)
+        index = indexes[secondary, path]
+        (waiting,) = start_waiting(pool, {(secondary, path): index})
+        manage(primary, "PUT", f"acl/policy/{policy['ID']}", {**policy, "Rules": READ_ALL})
+        for result in (waiting.result(), read((primary, path), index)):
+            assert len(result.value) == 1
+            assert index < result.version < 100

@@ -58,13 +58,15 @@ UNKNOWN_ACCESSOR: Final = "unknown"
 class Identity(msgspec.Struct, frozen=True):
     """Valid token of a request. `accessor_id` is empty while ACLs are disabled. `description` is that of the token.
 
-    `log` records refusals.
+    `log` records refusals. `changed_index` is the state index, in this datacenter, at which the permissions may have changed
+    last, or 0. No filtered result has a lower index, so that a watcher notices the change.
     """
 
     authorizer: Authorizer
     accessor_id: str = ""
     description: str = ""
     log: DecisionLog | None = None
+    changed_index: int = 0
 
     @property
     def is_anonymous(self) -> bool:
@@ -73,9 +75,10 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def sharing_key(self) -> str:
-        """Text that is equal for the identities that get equal results in this datacenter. See `acl.sharing`."""
+        """Text that is equal for the identities that get equal results and indexes in this datacenter. See `acl.sharing`."""
         # Each cached response needs it, so it does not call `is_anonymous`.
-        return f"{self.authorizer.key} anonymous" if self.accessor_id == ANONYMOUS_ACCESSOR else self.authorizer.key
+        key = f"{self.authorizer.key} anonymous" if self.accessor_id == ANONYMOUS_ACCESSOR else self.authorizer.key
+        return f"{key}@{self.changed_index}" if self.changed_index else key
 
     def require(self, resource: str, access: Access, name: str = "") -> None:
         """Raise `PermissionDenied` if the rules of the token do not grant this access."""

@@ -445,7 +445,7 @@ class PolicyText(Record, frozen=True):
 class Permissions(QueryMeta, frozen=True, kw_only=True):
     """Token without its secret, and the text of all rules that apply to it. `found`: whether the token exists.
 
-    `expiration_time` is nanoseconds since 1970, or 0.
+    `expiration_time` is nanoseconds since 1970, or 0. `changed_index` is that of `Identity`.
     """
 
     found: bool = always(bool)
@@ -453,6 +453,7 @@ class Permissions(QueryMeta, frozen=True, kw_only=True):
     description: str = always(str)
     expiration_time: int = always(int)
     policies: list[PolicyText] | None = always(new_list)
+    changed_index: int = 0
 
 
 class TokenUseRequest(Request, frozen=True, kw_only=True):

@@ -67,6 +67,7 @@ class QueryMeta(Record, frozen=True, kw_only=True):
     """Base of replies to read requests. `last_contact` is the time since the last message from the leader, in nanoseconds.
 
     `results_filtered_by_acls`: whether entries are missing that the token of the request may not see.
+    `data_index` is not part of Consul's RPC. It is set only if `index` is that of a later change of the token's permissions.
     """
 
     backend: ClassVar[bytes] = b"blocking-query"
@@ -77,6 +78,7 @@ class QueryMeta(Record, frozen=True, kw_only=True):
     known_leader: bool = always(bool)
     consistency_level: str = always(str)
     results_filtered_by_acls: bool = msgspec.field(name="ResultsFilteredByACLs", default=False)
+    data_index: int = 0
 
 
 class Empty(Record, frozen=True, kw_only=True):
@@ -322,6 +324,7 @@ class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):
     may not have them), and then add or replace `nodes`. An update with the index of the previous one changes no instance.
     `cursor` identifies the resulting instances, so that any server can resume. Empty: the next subscription needs a snapshot.
     `permissions` is the `Authorizer.key` by which the instances were filtered. Empty: no ACLs, or those of another datacenter.
+    `changed_index` is that of the token's `Identity`: a direct read has no lower index. It is 0 while more updates are pending.
     """
 
     is_snapshot: bool = False
@@ -329,6 +332,7 @@ class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):
     removed: list[tuple[str, str]] = always(new_list)
     permissions: str = ""
     cursor: str = ""
+    changed_index: int = 0
 
 
 class IndexedServiceSummaries(QueryMeta, frozen=True, kw_only=True):

@@ -67,6 +67,7 @@ class Group(Generic[IdentitiesT]):
         leader_link: _Link,
         forward_to_datacenter: ForwardToDatacenter,
         hold_time: float,
+        is_main: bool = True,
         explain_no_leader: Callable[[], str] = str,
         rng: random.Random,
         metrics: Metrics,
@@ -103,6 +104,7 @@ class Group(Generic[IdentitiesT]):
             finish_entry=replica.finish_entry,
             is_called_by_server=is_called_by_server,
             requires_key_list=options.access.requires_key_list,
+            is_main_group=is_main,
         )
         self.guard = guard if options.access.enabled else None
         self.blocking_queries = BlockingQueries(

@@ -39,6 +39,8 @@ POLICIES: Final = ("acl-policies",)
 ROLES: Final = ("acl-roles",)
 AUTH_METHODS: Final = ("acl-auth-methods",)
 BINDING_RULES: Final = ("acl-binding-rules",)
+_DELETIONS: Final = ("acl-deletions",)
+"""Topic of the last deletion of a policy or role."""
 
 ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
@@ -168,18 +170,18 @@ class AccessControl:
         index = len(self._changes.journal)
         for accessor in command.tokens:
             self._delete_token(accessor)
-        self._remove(self.policies, command.policies, POLICIES)
-        self._remove(self.roles, command.roles, ROLES)
+        self._remove(self.policies, command.policies, POLICIES, _DELETIONS)
+        self._remove(self.roles, command.roles, ROLES, _DELETIONS)
         self._remove(self.binding_rules, command.binding_rules, BINDING_RULES)
         for name in command.auth_methods:
             yield from self._delete_auth_method(fold(name))
         return len(self._changes.journal) > index
 
-    def _remove(self, table: Table[str, Any], keys: Iterable[str], topic: Topic) -> None:
+    def _remove(self, table: Table[str, Any], keys: Iterable[str], *topics: Topic) -> None:
         for key in keys:
             if key in table.rows:
                 table.remove(key)
-                self._topics.touch(topic)
+                self._topics.touch(*topics)
 
     def _delete_token(self, accessor: str) -> None:
         self._remove(self.tokens, (accessor,), TOKENS)
@@ -250,6 +252,22 @@ class AccessControl:
         """Return the state index for `permissions_topics`. After a deletion it is that of the last change to any token."""
         index = self._topics.latest_index(POLICIES, ROLES)
         return max(index, self._topics.latest_index(TOKENS) if token is None else token.modify_index)
+
+    def find_last_change(self, token: TokenRow) -> int:
+        """Return the state index of the last change to a token, its roles or its policies since its creation. 0: there is none.
+
+        A token that is not stored here has the indexes of another datacenter, so only its roles and policies count.
+        """
+        roles = self.linked(token.roles, self.roles)
+        policy_ids = [*token.policies, *(link.id for role in roles for link in role.policies or ())]
+        policies = self.linked(policy_ids, self.policies)
+        index = max([0, *(role.modify_index for role in roles), *(policy.modify_index for policy in policies)])
+        if len(roles) < len(token.roles) or len(policies) < len(policy_ids):
+            index = max(index, self._topics.latest_index(_DELETIONS))
+        if self.tokens.rows.get(token.accessor) is not token:
+            return index
+        index = max(index, token.modify_index)
+        return index if index > token.create_index else 0
 
     # --- Objects of the API -------------------------------------------------------------------------------------------
 

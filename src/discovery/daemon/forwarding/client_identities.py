@@ -216,7 +216,7 @@ class ClientIdentityResolver:
         authorizer = self._authorizers.get(policy.rules for policy in reply.policies or ())
         if self._options.report_only:
             authorizer = ReportingAuthorizer(authorizer, reply.accessor_id, self.own_decisions)
-        return Identity(authorizer, reply.accessor_id, reply.description, self.own_decisions)
+        return Identity(authorizer, reply.accessor_id, reply.description, self.own_decisions, reply.changed_index)
 
     def _forget(self, secret: str) -> None:
         known = self._known.pop(secret)

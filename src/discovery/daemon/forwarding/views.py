@@ -91,7 +91,7 @@ class _Service:
     def __init__(self, topic: Topic) -> None:
         self.topic = topic
         self.index = 0
-        """Highest index that a reply has had."""
+        """Highest index that the data of a reply has had."""
         self.found_at = -math.inf
         """Time of the last stale read for which a server returned instances."""
         self.retry_at = -math.inf
@@ -148,12 +148,18 @@ class _View:
         position, is_found = _locate(self._keys, key)
         return self.instances[position] if is_found and self.instances[position] == instance else instance
 
+    @property
+    def reply_index(self) -> int:
+        """Index of a direct read, which is higher than `index` if the permissions have changed later than the instances."""
+        return max(self.index, self.status.changed_index if self.status else 0)
+
     def has_leader(self) -> bool:
         status = self.status
         return status is not None and status.known_leader and status.last_contact < MAX_CONTACT_SECONDS * 1e9
 
     def _describe(self) -> tuple[object, ...]:
-        return self.index, self.has_leader(), self.status and (self.status.known_leader, self.status.results_filtered_by_acls)
+        status = self.status
+        return self.index, self.reply_index, self.has_leader(), status and (status.known_leader, status.results_filtered_by_acls)
 
     def count_unused_seconds(self) -> float:
         return 0.0 if self.waiting else runtime.monotonic() - self.used_at
@@ -255,8 +261,9 @@ class Views:
         return view, identity
 
     def _find_service(self, request: ServiceSpecificRequest) -> _Service:
-        datacenter = request.datacenter if self._is_remote(request) else ""
-        topic = ("connect" if request.connect else "service", fold(request.service_name), datacenter)
+        # The index of a view of another datacenter depends on the token.
+        origin = (request.datacenter, request.token) if self._is_remote(request) else ()
+        topic = ("connect" if request.connect else "service", fold(request.service_name), *origin)
         service = self._services.get(topic)
         if service is None:
             service = _Service(topic)
@@ -299,10 +306,10 @@ class Views:
             while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
                 now, until, first_index = runtime.monotonic(), deadline, first_index or view.index
                 # Only a server can tell whether a higher index is from before a restore.
-                if self._can_answer(view, request, identity) and view.index >= min_index:
+                if self._can_answer(view, request, identity) and view.reply_index >= min_index:
                     unusable_since = math.inf
-                    is_over = now >= deadline and view.index == min_index and not view.key.datacenter
-                    if view.index > min_index or is_over:
+                    is_over = now >= deadline and view.reply_index == min_index and not view.key.datacenter
+                    if view.reply_index > min_index or is_over:
                         return None if self._is_still_valid(request.token, identity) else replace(request, max_query_time=1)
                 else:
                     # To forward at once would send the queries of all agents of a lost server to the others.
@@ -315,7 +322,7 @@ class Views:
         # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
         if token_changed.is_set() or (view.is_ended and view.index):
             return replace(request, max_query_time=1)
-        if first_index < view.index < min_index and view.has_leader():
+        if first_index < view.index and view.reply_index < min_index and view.has_leader():
             rest: ServiceSpecificRequest = ask_leader_at_once(request)
             return rest
         seconds = min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
@@ -351,7 +358,8 @@ class Views:
         self._record_index(self._find_service(request), view.index)
         self._metrics.client_view_reads.inc()
         reply = ViewReply(
-            index=view.index,
+            index=view.reply_index,
+            data_index=view.index if view.index < view.reply_index else 0,
             last_contact=status.last_contact + int((runtime.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
             known_leader=status.known_leader,
             consistency_level="stale" if request.allow_stale else "leader",
@@ -372,7 +380,7 @@ class Views:
         service = self._find_service(request)
         if reply.index < returned:
             service.index = 0
-        self._record_index(service, reply.index)
+        self._record_index(service, reply.data_index or reply.index)
         if request.allow_stale and reply.nodes:
             service.found_at = runtime.monotonic()
         return WatchedReply(reply)

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -26,7 +27,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.query import ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
-from discovery.tasks import Pacing, cancel_task, follow, keep_running, runtime, start_task
+from discovery.tasks import Pacing, cancel_task, follow, interrupted_by, keep_running, runtime, start_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -106,9 +107,11 @@ class ReadCache:
     async def get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply:
         """Return the reply with background refresh. A blocking query waits until the cached reply has a newer index."""
         while True:
+            started = self._clock()
             reply = await self._get_refreshed(method, request)
             if reply is not None:
                 return reply
+            request = reduce_wait(request, self._clock() - started)
 
     async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply | None:
         """Return the reply, or None if the request has to start again because permissions have changed."""
@@ -128,7 +131,10 @@ class ReadCache:
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
             started, first_index, age = self._clock(), entry.reply.index, None
-            is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
+            is_behind = False
+            on_change = partial(self._identities.on_change, request.token)
+            async with interrupted_by(on_change):
+                is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
             if is_behind and await self._find_key(method, query) == key:
                 # Only a server can tell whether the higher index is from before a restore.
                 rest = msgspec.structs.replace(
@@ -142,7 +148,8 @@ class ReadCache:
                     if is_refusal(error):
                         raise
                 # The cache has to outlast an outage of the servers.
-                await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
+                async with interrupted_by(on_change):
+                    await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
             if entry.is_dropped or await self._find_key(method, query) != key:
                 return None
         level = "stale" if request.allow_stale else "leader"
@@ -229,6 +236,8 @@ class ReadCache:
                 # That server may only lag.
                 return index
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
+            if is_shared and reply.data_index and reply.index > max(index, self._identities.find(entry.token).changed_index):
+                return index
             entry.update(entry.reply if is_shared and reply.index == index else reply)
             return int(reply.index)
 

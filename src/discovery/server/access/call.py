@@ -92,6 +92,9 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     `may_hide` is for queries that select by a name or value, and tells whether the token's rules could hide a result. It
     replaces what `filter` reports, which would confirm a guess. It returns None if the query is no guess about hidden objects.
     `redact` removes hidden names from the text of an `InvalidRequest` that the endpoint raises.
+
+    A filtered query has at least the index of the last change to its permissions. `keeps_index` turns that off: for a method
+    that never waits, or whose index is a position in the change feed or does not belong to this Raft group.
     """
 
     check: Callable[[Call], None] = _allow
@@ -103,6 +106,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     is_open: bool = False
     servers_only: bool = False
     checks_itself: bool = False
+    keeps_index: bool = False
 
 
 def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: "") -> Callable[[Call], None]:

@@ -14,7 +14,7 @@ from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
-from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest
+from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, release_in_steps
 
@@ -35,7 +35,8 @@ class Guard:
     """Checks requests before they are executed, and filters the replies.
 
     `finish_entry` is awaited before each decision, because the store may be half changed. `is_called_by_server` returns whether
-    the present request comes from a server of this datacenter.
+    the present request comes from a server of this datacenter. `is_main_group`: whether the indexes of `store` can be compared
+    with those of tokens.
     """
 
     def __init__(
@@ -46,12 +47,14 @@ class Guard:
         finish_entry: Callable[[], Awaitable[None]],
         is_called_by_server: Callable[[], bool],
         requires_key_list: bool = False,
+        is_main_group: bool = True,
     ) -> None:
         self._resolver = resolver
         self._store = store
         self._finish_entry = finish_entry
         self._is_called_by_server = is_called_by_server
         self._requires_key_list = requires_key_list
+        self._is_main_group = is_main_group
 
     async def execute(
         self, rule: Rule, run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, *details: Any
@@ -68,15 +71,20 @@ class Guard:
         if rule.find_refusals is not None and (refusals := await rule.find_refusals(call)) is not None:
             return WatchedReply(refusals)
         prepared = rule.prepare(call) if rule.prepare is not None else request
+        # It is taken before the read, so that the result has all changes up to it.
+        lowest_index = self._find_lowest_index(rule, call)
         if getattr(request, "min_query_index", 0):
             watched = None
             async with interrupted_by(partial(self._resolver.on_change, request.token)):
+                if request.min_query_index <= lowest_index:
+                    prepared = await _translate_index(run, method, prepared, lowest_index, *details)
                 watched = await run(method, prepared, *details)
-            if watched is None:
-                # With other permissions the same data gives another result. A wait of 0 would be the default time.
-                return await self.execute(rule, run, method, replace(request, max_query_time=1), *details)
             # The token may have lost permissions while the query waited.
             call = await self._check(rule, request)
+            if watched is None or self._find_lowest_index(rule, call) != lowest_index:
+                # With other permissions the same data gives another result. A wait of 0 would be the default time.
+                await release_in_steps(watched and watched.reply)
+                return await self.execute(rule, run, method, replace(request, max_query_time=1), *details)
         else:
             try:
                 watched = await run(method, prepared, *details)
@@ -94,7 +102,14 @@ class Guard:
             await release_in_steps(watched.reply, keep=filtered)
         if rule.may_hide is not None and (may_hide := rule.may_hide(call)) is not None:
             filtered = call.report_filtering(filtered, may_hide)
+        if lowest_index and lowest_index > filtered.index:
+            filtered = replace(filtered, index=lowest_index, data_index=filtered.index or 1)
         return WatchedReply(filtered, watched.watch, shared)
+
+    def _find_lowest_index(self, rule: Rule, call: Call) -> int:
+        """Return the lowest index of the reply. Without a filter there is none: that of one key must equal its `ModifyIndex`."""
+        is_raised = self._is_main_group and rule.filter and not rule.keeps_index and isinstance(call.request, QueryOptions)
+        return call.identity.changed_index if is_raised else 0
 
     def check_now(self, rule: Rule, request: Any) -> bool:
         """Check a request whose rule has no filter. No entry may be half applied. Raises `PermissionDenied`.
@@ -148,6 +163,22 @@ class Guard:
         return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)
 
 
+async def _translate_index(
+    run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, changed_index: int, *details: Any
+) -> Any:
+    """Return the request with an index of the data, for a query whose index is not above the last change of its permissions.
+
+    With its own index it would share no result, and would seem to come from before a restore.
+    """
+    at_once = replace(request, max_query_time=1)
+    if request.min_query_index < changed_index:
+        return at_once
+    reply = (await run(method, replace(at_once, min_query_index=1), *details)).reply
+    index = min(reply.index or 1, changed_index)
+    await release_in_steps(reply)
+    return replace(request, min_query_index=index)
+
+
 async def _filter_once(
     filter_reply: Callable[[Call, Any], Awaitable[Any]], call: Call, reply: Any, shared: SharedResult
 ) -> tuple[Any, SharedResult | None]:
@@ -161,7 +192,7 @@ async def _filter_once(
         return replace(filtered, **{shared.field: copy(getattr(filtered, shared.field))}), shared.create_variant()
 
     query = identify_query(call.request)
-    key = ("visible", call.identity.sharing_key, query)
+    key = ("visible", call.identity.authorizer.key, call.identity.is_anonymous, query)
     size = len(getattr(reply, shared.field)) * ROW_BYTES
     visible = await shared.compute_once(key, compute, lambda value: len(query) + (size if value else 0))
     if visible is None:

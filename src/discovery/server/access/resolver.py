@@ -5,6 +5,7 @@ compare only two of them. Tokens with the same policies share their authorizer.
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -155,7 +156,10 @@ class ServerIdentityResolver:
         return identity
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
-        return _PermissionsWatch(self, self._store, secret or ANONYMOUS_SECRET, callback).cancel
+        secret = secret or ANONYMOUS_SECRET
+        known = self._resolved.get(secret) if self._primary and not self._options.replicate_tokens else None
+        find = partial(self.find, secret) if known is None else partial(self.identify, known.token)
+        return _PermissionsWatch(find, self._store, secret, callback).cancel
 
     def _needs_bootstrap(self) -> bool:
         """Return whether the first management token is missing. Only the primary datacenter knows that."""
@@ -165,7 +169,7 @@ class ServerIdentityResolver:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""
         sources = list_sources(self._store.acl, token, self._datacenter)
         authorizer = self.authorize(token.accessor, [source.rules for source in sources])
-        return Identity(authorizer, token.accessor, token.description, self.log)
+        return Identity(authorizer, token.accessor, token.description, self.log, self._store.acl.find_last_change(token))
 
     def authorize(self, accessor: str, rules: list[str]) -> Authorizer:
         """Return the authorizer for the text of all rules that a token has."""
@@ -176,8 +180,8 @@ class ServerIdentityResolver:
 class _PermissionsWatch:
     """Watch that calls `callback` when a token gets other permissions or is deleted. As a closure it would refer to itself."""
 
-    def __init__(self, resolver: ServerIdentityResolver, store: StateStore, secret: str, callback: Callable[[], None]) -> None:
-        self._resolver = resolver
+    def __init__(self, find: Callable[[], Identity], store: StateStore, secret: str, callback: Callable[[], None]) -> None:
+        self._find = find
         self._store = store
         self._secret = secret
         self._callback = callback
@@ -194,7 +198,7 @@ class _PermissionsWatch:
 
     def _find_permissions(self) -> str | None:
         try:
-            return self._resolver.find(self._secret).authorizer.key
+            return self._find().authorizer.key
         except DiscoveryError:
             return None
 

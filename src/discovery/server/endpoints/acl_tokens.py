@@ -148,6 +148,7 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
         description=row.description,
         expiration_time=row.expires,
         policies=[a.PolicyText(source.policy, source.rules) for source in sources],
+        changed_index=service.acl.find_last_change(row),
     )
 
 

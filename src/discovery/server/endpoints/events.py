@@ -53,6 +53,7 @@ def install_changes(server: GroupContext) -> None:
         rule=Rule(
             filter=_filter_changes,
             may_hide=when_selecting(lambda request: True, KEY, NODE, SERVICE),
+            keeps_index=True,
         ),
         allow_stale=True,
     )

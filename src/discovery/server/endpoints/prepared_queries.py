@@ -246,20 +246,20 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     server.add_read(methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=_filter_list))
     server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(
-        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=_filter_explanation), allow_stale=True
+        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=_filter_explanation, keeps_index=True), allow_stale=True
     )
     # The executor filters the instances itself, before it decides about other datacenters.
     server.add_endpoint(
         methods.PREPARED_QUERY_EXECUTE,
         partial(_execute, server, executor),
-        rule=Rule(filter=_report_to_caller),
+        rule=Rule(filter=_report_to_caller, keeps_index=True),
         allow_stale=True,
         duration=server.metrics.prepared_query_execute,
     )
     server.add_endpoint(
         methods.PREPARED_QUERY_EXECUTE_REMOTE,
         partial(_execute_remote, server, executor),
-        rule=Rule(filter=_report_to_caller),
+        rule=Rule(filter=_report_to_caller, keeps_index=True),
         allow_stale=True,
     )
 

@@ -219,7 +219,11 @@ class Dispatcher:
                 deadline = asyncio.get_running_loop().time() + self._hold_time
                 if (forwarded := await self._forward_to_leader(method, request, deadline)) is not None:
                     return forwarded.reply
-        return (await self._execute(run_unwatched, method, request)).reply
+            # The reply has the indexes of other Raft groups.
+            rule = replace(self.endpoints[method].rule, keeps_index=True)
+            reply: Reply = (await self._guard.execute(rule, run_unwatched, method, request)).reply
+            return reply
+        return await run(method, request)
 
     async def execute_in_group(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a request in the Raft group of this dispatcher. Raises what `call_watched` does, and `Moved`."""

@@ -66,6 +66,7 @@ class Subscription:
         self.index = 0
         """Index of the instances that the subscriber has. 0: it has none."""
         self.permissions = "" if call is None else call.identity.authorizer.key
+        self.changed_index = 0 if call is None else call.identity.changed_index
         self._topic = topic
         self._visibility = None if call is None else _find_visibility(call)
         self._may_hide = None if call is None else may_hide_instances(call)
@@ -103,19 +104,19 @@ class Subscription:
         return self.count_instances() if update is None else update.size
 
     async def receive(self, form: Format) -> tuple[Update, Sequence[bytes]]:
-        """Wait for the next update, and `read` it. Raises `DiscoveryError`."""
+        """Wait for the next update, and `read` it with the index of a direct read. Raises `DiscoveryError`."""
         await self.wait()
-        return await self.read(form)
+        return await self.read(form, self.changed_index)
 
     async def wait(self) -> None:
         """Wait until the subscriber is behind. Raises `ViewInvalid`, or another `DiscoveryError`, after which it can resume."""
         await self._wait_until(self.is_behind)
 
-    async def read(self, form: Format) -> tuple[Update, Sequence[bytes]]:
+    async def read(self, form: Format, lowest_index: int = 0) -> tuple[Update, Sequence[bytes]]:
         """Return the next update with its messages. A snapshot replaces all instances. Raises `DiscoveryError` like `wait`."""
         update = self._missed or self._topic.history.get(self.index) or self._topic.take_snapshot()
         hidden = await update.find_hidden(self._visibility)
-        messages = await update.encode(form, hidden)
+        messages = await update.encode(form, hidden, lowest_index)
         self.raise_if_ended()
         self._hidden_count = (0 if update.is_snapshot else self._hidden_count) + update.count_growth(hidden)
         self.index, self._digest, self._missed = update.index, update.digest, None

@@ -128,6 +128,7 @@ class RpcSubscriptions:
             index=subscription.index,
             cursor=subscription.cursor,
             permissions=subscription.permissions,
+            changed_index=0 if subscription.is_behind() else subscription.changed_index,
             is_snapshot=is_snapshot,
             known_leader=self._replica.known_leader,
             last_contact=self._get_last_contact(),

@@ -69,7 +69,7 @@ class Update:
         self.is_snapshot = former_digest is None
         self.size = len(entries)
         self._entries = entries
-        self._messages: dict[tuple[Format, bytes], list[bytes]] = {}
+        self._messages: dict[tuple[Format, bytes, int], list[bytes]] = {}
         self._encoding = asyncio.Lock()
 
     @cached_property
@@ -92,9 +92,10 @@ class Update:
         """Return the number of hidden instances that the update adds."""
         return hidden.count(1) if self.is_snapshot else sum(entry.growth for entry in compress(self._entries, hidden))
 
-    async def encode(self, form: Format, hidden: bytes) -> Sequence[bytes]:
-        """Return the messages without the hidden instances. Removals come first."""
-        key = (form, hidden)
+    async def encode(self, form: Format, hidden: bytes, lowest_index: int = 0) -> Sequence[bytes]:
+        """Return the messages without the hidden instances, and with at least `lowest_index`. Removals come first."""
+        index = max(self.index, lowest_index)
+        key = (form, hidden, index)
         if key in self._messages:
             return self._messages[key]
         async with self._encoding:
@@ -102,7 +103,7 @@ class Update:
                 parts = await self._encode_instances(form, hidden)
                 if len(self._messages) == _MAX_ENCODINGS:
                     del self._messages[next(iter(self._messages))]
-                self._messages[key] = form.encode_messages(self.index, parts, self.is_snapshot)
+                self._messages[key] = form.encode_messages(index, parts, self.is_snapshot)
             return self._messages[key]
 
     async def _encode_instances(self, form: Format, hidden: bytes) -> list[bytes]:

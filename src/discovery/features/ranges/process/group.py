@@ -165,6 +165,7 @@ class RunningReplica:
             leader_link=_NoForwarding(),
             forward_to_datacenter=_refuse_datacenter,
             hold_time=0,
+            is_main=False,
             rng=runtime.current().rng,
             metrics=metrics,
             log=log,
