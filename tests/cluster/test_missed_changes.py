@@ -93,6 +93,40 @@ def test_lagging_follower_returns_no_older_result(tmp_path: Path) -> None:
         assert len(waiting.result().value) == 5
 
 
+# --- Servers that are cut off ---
+
+
+@pytest.mark.parametrize("fault", ["cut off", "silent"])
+def test_stale_watchers_leave_a_server_only_for_one_with_a_leader(tmp_path: Path, back_end: BackEnd, fault: str) -> None:
+    # Gossip must not report the failure: it has its own port, which may still work.
+    flags = ['-hcl=gossip_lan { probe_interval = "1h" }']
+    with running(Cluster(tmp_path, 3, clients=1, flags=flags)) as cluster, background() as pool:
+        (client,), links = cluster.clients, current_links()
+        register(client, "a")
+        queries = [(client, "/v1/catalog/service/web?cached"), (client, "/v1/health/service/web?stale&status-times")]
+        waiting = start_waiting(pool, read_indexes(queries, 1))
+        (used,) = [each for each in cluster.servers if count_waiting(each) > 1]
+        others = [each for each in cluster.servers if each is not used]
+        if fault == "silent":
+            links.silence(client, used)
+        else:
+            links.silence(used, others)
+            links.silence(*others)
+            back_end.sleep(20)
+            assert count_waiting(used) > 1
+            assert not any(each.done() for each in waiting)
+            links.heal(*others)
+        until(lambda: others[0].leader() in {each.address for each in cluster.servers if fault == "silent" or each in others}, "a leader")
+        register(others[0], "b")
+        assert [len(each.result(timeout=10).value) for each in waiting] == [2, 2]
+        assert len(read(queries[1]).value) == 2
+
+
+def count_waiting(server: Agent) -> int:
+    gauges = server.http("GET", "/v1/agent/metrics")["Gauges"]
+    return int(next(gauge["Value"] for gauge in gauges if gauge["Name"].endswith("rpc.queries_blocking")))
+
+
 # --- Changes of permissions ---
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

@@ -139,6 +139,7 @@ class ClientMode:
         await self._features.close()
         await self._views.close()
         await self.identities.close()
+        await self._forwarder.close()
         await self._pool.close()
 
     async def prepare_leave(self) -> None:

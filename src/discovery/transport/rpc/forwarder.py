@@ -9,8 +9,10 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import AsyncGenerator, Awaitable, Container, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
+from contextlib import aclosing, suppress
+from contextvars import Context
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -33,12 +35,12 @@ from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.query import get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
-from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, runtime, start_task
+from discovery.tasks import LARGE_GROUP, BackgroundTasks, OrderedSet, cancel_task, interrupted_by, replace_outcomes, runtime, start_task
 from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
-from .subscriptions import SubscriptionClient
+from .subscriptions import HEARTBEAT_SECONDS, SubscriptionClient
 
 T = TypeVar("T")
 
@@ -141,9 +143,72 @@ class ServerList:
         if self._addresses and self._addresses[0] == address:
             self._addresses.append(self._addresses.pop(0))
 
+    def prefer(self, address: str) -> None:
+        """Move a server to the front."""
+        self._addresses.sort(key=lambda other: other != address)
+
     def rebalance(self) -> None:
         """Shuffle the servers. Call it periodically, so that servers that have restarted get clients again."""
         self._rng.shuffle(self._addresses)
+
+
+class _StaleWatchers:
+    """Stale blocking queries, which would wait without an error at a server that is silent or cut off from the others.
+
+    They leave it only for a server that follows a leader. While none does, all have old data, and the queries stay.
+    """
+
+    def __init__(self, subscriptions: SubscriptionClient, servers: ServerList, rng: random.Random) -> None:
+        self._subscriptions = subscriptions
+        self._servers = servers
+        self._rng = rng
+        self._callbacks: dict[str, OrderedSet[Callable[[], None]]] = {}
+        self.tasks = BackgroundTasks()
+
+    def on_replaced(self, address: str, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the queries have to leave a server. Return a function that cancels this."""
+        if address not in self._callbacks:
+            self._callbacks[address] = OrderedSet()
+            # The task serves all queries, so it must not count as the work of the first one.
+            self.tasks.add(start_task(self._monitor(address), context=Context()))
+        self._callbacks[address].add(callback)
+        return partial(self._callbacks[address].discard, callback)
+
+    async def _monitor(self, address: str) -> None:
+        callbacks = self._callbacks[address]
+        try:
+            while callbacks:
+                await asyncio.sleep(HEARTBEAT_SECONDS * self._rng.uniform(0.5, 1))
+                if callbacks and await self._wait_for_failure(address) and (successor := await self._find_successor(address)):
+                    log.info(
+                        "server is silent or has no leader, stale queries move to another one",
+                        extra=fields(server=address, successor=successor),
+                    )
+                    self._servers.demote(address)
+                    self._servers.prefer(successor)
+                    for callback in list(callbacks):
+                        callback()
+        finally:
+            del self._callbacks[address]
+
+    async def _wait_for_failure(self, address: str) -> bool:
+        """Return False if all queries end before, or if the server has no heartbeats."""
+        try:
+            await self._subscriptions.require_heartbeats(address, lambda: bool(self._callbacks[address]))
+        except RpcError as error:
+            return isinstance(parse_error(error.text, error.status), NoLeader)
+        except NoReply:
+            return True
+        return False
+
+    async def _find_successor(self, failed: str) -> str | None:
+        for address in [each for each in self._servers.in_order() if each != failed]:
+            with suppress(RpcError, NoReply, TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_SECONDS):
+                    contact = await self._subscriptions.read_contact(address)
+                if contact.known_leader and contact.last_contact < HEARTBEAT_SECONDS * 1e9:
+                    return address
+        return None
 
 
 class _Sender:
@@ -175,6 +240,10 @@ class Forwarder(_Sender):
         self._hold_time = hold_time
         self._leader = LeaderLookup(pool, servers, datacenter)
         self._subscriptions = SubscriptionClient(pool)
+        self._stale_watchers = _StaleWatchers(self._subscriptions, servers, rng)
+
+    async def close(self) -> None:
+        await self._stale_watchers.tasks.cancel_all()
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
@@ -321,9 +390,13 @@ class Forwarder(_Sender):
 
     async def _call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         try:
-            return await self._send(address, method, request)
+            if not (is_blocking(request) and getattr(request, "allow_stale", False)):
+                return await self._send(address, method, request)
+            async with interrupted_by(partial(self._stale_watchers.on_replaced, address)):
+                return await self._send(address, method, request)
         except _CALL_ERRORS as error:
             raise _convert_failure(error, method) from None
+        raise _Retry(RequestFailed(f"the server at {address} is silent or has no leader"), pause=False)
 
 
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":

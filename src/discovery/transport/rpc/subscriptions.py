@@ -12,12 +12,13 @@ It must extend the window of the stream as it reads. Older servers reply with "c
 - An error with `Status` 409 is `ViewInvalid`.
 
 `Health.Heartbeat` takes an empty map. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
-`LastContact`. It ends with an error when the server has lost the leader. A connection needs one for all its subscriptions.
+`LastContact`. It ends with an error when the server has lost the leader. A connection needs one for all its subscriptions
+and stale blocking queries.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import closing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
 from contextvars import Context
 from typing import Final
 
@@ -39,9 +40,10 @@ SILENCE_SECONDS = 5.0
 
 
 class _Heartbeat:
-    """Heartbeat of one connection. It is received while there are subscriptions, and its failure ends them."""
+    """Heartbeat of one connection. It is received while it has users, and its failure ends the subscriptions."""
 
     def __init__(self, connection: ServerConnection) -> None:
+        self.connection = connection
         self.readers: OrderedSet[ReplyReader[ServiceUpdate]] = OrderedSet()
         self.latest = QueryMeta()
         self.error: RpcError | NoReply | None = None
@@ -94,6 +96,35 @@ class SubscriptionClient:
 
         Raises `RpcError` and `NoReply`.
         """
+        async with self._use_heartbeat(address) as heartbeat:
+            with closing(heartbeat.connection.open_call(SUBSCRIBE, request)) as replies:
+                heartbeat.readers.add(replies)
+                try:
+                    unchanged = None
+                    while True:
+                        update = await _receive_update(replies, unchanged, heartbeat)
+                        unchanged = replace(update, is_snapshot=False, nodes=[], removed=[])
+                        yield update
+                        del update
+                finally:
+                    heartbeat.readers.discard(replies)
+
+    async def read_contact(self, address: str) -> QueryMeta:
+        """Return the contact of a server with its leader. Raises `RpcError` and `NoReply`."""
+        async with self._use_heartbeat(address) as heartbeat:
+            return heartbeat.latest
+
+    async def require_heartbeats(self, address: str, is_needed: Callable[[], bool]) -> None:
+        """Return when `is_needed` is false. Raises `RpcError` if the server loses its leader before, and `NoReply`."""
+        async with self._use_heartbeat(address) as heartbeat:
+            while is_needed():
+                await asyncio.wait([heartbeat.task], timeout=HEARTBEAT_SECONDS)
+                if heartbeat.error:
+                    raise heartbeat.error.copy()
+
+    @asynccontextmanager
+    async def _use_heartbeat(self, address: str) -> AsyncIterator[_Heartbeat]:
+        """Provide the heartbeat of a server after its first reply. Raises `RpcError` and `NoReply`."""
         connection = await self._pool.get_connection(address)
         if connection.subscription_refusal:
             raise RpcError(connection.subscription_refusal)
@@ -101,24 +132,13 @@ class SubscriptionClient:
         if heartbeat is None or heartbeat.error:
             heartbeat = self._heartbeats[connection] = _Heartbeat(connection)
         heartbeat.users += 1
-        replies = None
         try:
             # Consul logs each call of an unknown method, so it gets only the one for the heartbeat.
             await heartbeat.started.wait()
             if heartbeat.error:
                 raise heartbeat.error.copy()
-            replies = connection.open_call(SUBSCRIBE, request)
-            heartbeat.readers.add(replies)
-            unchanged = None
-            while True:
-                update = await _receive_update(replies, unchanged, heartbeat)
-                unchanged = replace(update, is_snapshot=False, nodes=[], removed=[])
-                yield update
-                del update
+            yield heartbeat
         finally:
-            if replies is not None:
-                heartbeat.readers.discard(replies)
-                replies.close()
             heartbeat.users -= 1
             if not heartbeat.users:
                 cancel_task(heartbeat.task)
