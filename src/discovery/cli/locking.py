@@ -79,24 +79,32 @@ class Session:
         self.renewal_due_at = read_clock() + _RENEW_SECONDS
         self.id: str = client.put("/v1/session/create", body).json()["ID"]
         self._closed = threading.Event()
-        threading.Thread(target=self._renew, daemon=True).start()
+        threading.Thread(target=self._keep_alive, daemon=True).start()
 
     def close(self) -> None:
         """End the session, which releases its locks. If this raises `RequestError`, the session expires by itself."""
         self._closed.set()
         self._client.put(f"/v1/session/destroy/{self.id}")
 
-    def _renew(self) -> None:
+    def renew(self) -> bool:
+        """Renew the session now. Return False if it has ended. Raises `RequestError`."""
+        sent_at = read_clock()
+        try:
+            self._client._replace(timeout_seconds=_CHECK_TIMEOUT_SECONDS).put(f"/v1/session/renew/{self.id}")
+        except StatusError as error:
+            if error.status != _NOT_FOUND:
+                raise
+            self._closed.set()
+            return False
+        self.renewal_due_at = sent_at + _RENEW_SECONDS
+        return True
+
+    def _keep_alive(self) -> None:
         pause = _RENEW_SECONDS
         while not self._closed.wait(pause):
             try:
-                sent_at = read_clock()
-                self._client._replace(timeout_seconds=_CHECK_TIMEOUT_SECONDS).put(f"/v1/session/renew/{self.id}")
-                self.renewal_due_at, pause = sent_at + _RENEW_SECONDS, _RENEW_SECONDS
-            except StatusError as error:
-                if error.status == _NOT_FOUND:
-                    return
-                pause = 1.0
+                self.renew()
+                pause = _RENEW_SECONDS
             except RequestError:
                 pause = 1.0
 
@@ -174,6 +182,9 @@ class Semaphore:
             pairs, index = self._list_pairs(_build_wait_params(index, wait), wait + REQUEST_TIMEOUT_SECONDS)
             listed, modified = self._find_holders(pairs)
             live = _find_live_sessions(pairs)
+            if self._session not in live:
+                # The others would take the place of this holder while its program runs.
+                raise RequestError("the session has ended")
             holders = [holder for holder in listed if holder in live or self._is_delayed(holder)]
             if self._session in holders or len(holders) < self._limit:
                 self.acquired_at = read_clock()

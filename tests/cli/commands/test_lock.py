@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
+from discovery.cli.locking import LOCK_FLAGS, SEMAPHORE_FLAGS
 from tests.cli.programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
 from tests.transport.peers import find, needs
 
 pytestmark = pytest.mark.processes("child processes")
@@ -228,6 +229,41 @@ def test_semaphore_replaces_a_failed_holder_after_the_lock_delay(agent: Agent, a
     for session in agent.http("GET", "/v1/session/list"):
         agent.http("PUT", f"/v1/session/destroy/{session['ID']}")
     agent.http("DELETE", "/v1/kv/dead?recurse")
+
+
+def test_waiting_commands_outlast_their_agent_and_their_sessions(tmp_path: Path) -> None:
+    """The agent in development mode returns without its data, so the locks are free and the sessions are gone."""
+    with run_agent(tmp_path, "restarted", "-dev") as agent, contextlib.ExitStack() as stack:
+        holders = [agent.http("PUT", "/v1/session/create")["ID"] for _ in range(2)]
+        agent.http("PUT", f"/v1/kv/one/.lock?acquire={holders[0]}&flags={LOCK_FLAGS}")
+        agent.http("PUT", f"/v1/kv/two/.lock?flags={SEMAPHORE_FLAGS}", {"Limit": 2, "Holders": dict.fromkeys(holders, True)})
+        for holder in holders:
+            agent.http("PUT", f"/v1/kv/two/{holder}?acquire={holder}&flags={SEMAPHORE_FLAGS}")
+        address = f"{agent.address}:{HTTP_PORT}"
+        waiting = [start("lock", *arguments, "echo in", address=address) for arguments in (["one"], ["-n=2", "two"])]
+        for process in waiting:
+            stack.callback(process.kill)
+        until(lambda: len(agent.http("GET", "/v1/session/list")) == len(list_pairs(agent, "two")) == 4, "both commands to wait")
+        agent.kill()
+        agent.start()
+        for process in waiting:
+            out, err = process.communicate(timeout=TIMEOUT_SECONDS)
+            assert (process.returncode, out) == (0, "in\n"), err
+            assert err.startswith("Still waiting for the lock after an error: ")
+        assert is_clean(agent, "one")
+
+
+@pytest.mark.parametrize(("status", "attempts"), [(500, 2), (403, 1)])
+def test_waiting_ends_with_the_timeout_or_a_refusal(fake_agent: FakeAgent, status: int, attempts: int) -> None:
+    fake_agent.set_response("GET /v1/agent/self", {})
+    fake_agent.set_response("PUT /v1/session/create", {"ID": "s1"})
+    fake_agent.set_response("PUT /v1/session/renew/s1", [])
+    fake_agent.set_response("PUT /v1/session/destroy/s1", True)
+    line = f"PUT /v1/kv/p/s1?acquire=s1&flags={SEMAPHORE_FLAGS}"
+    fake_agent.set_response(line, b"reason", status)
+    code, _, err = run("lock", "-n=2", "-timeout=1s", "p", "true", address=fake_agent.address)
+    assert (code, err.splitlines()[-1]) == (1, f"Lock acquisition failed: Unexpected response code: {status} (reason)")
+    assert [fake_agent.request_lines.count(each) for each in (line, "PUT /v1/session/create")] == [attempts, 1]
 
 
 def test_lock_is_lost_after_the_configured_retries(fake_agent: FakeAgent) -> None:

@@ -6,11 +6,12 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Final
 
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, create_client, error_context
+from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -19,6 +20,8 @@ from discovery.cli.locking import REQUEST_TIMEOUT_SECONDS, Deadline, Distributed
 
 _PROGRAM_FAILED_EXIT_CODE: Final = 2
 _RETRY_SECONDS: Final = 2.0
+_TOO_MANY_REQUESTS: Final = 429
+_SERVER_ERROR: Final = 500
 _LOST: Final = "Lock lost"
 _INTERRUPTED: Final = "Shutdown triggered"
 _NOT_ACQUIRED: Final = "Shutdown triggered or timeout during lock acquisition"
@@ -63,13 +66,17 @@ def _run_with_lock(args: Arguments, client: Client, prefix: str, name: str) -> t
 
     Raise `KeyboardInterrupt` if the command is interrupted before the program starts.
     """
-    limit = args.number("n")
     with contextlib.ExitStack() as opened:
-        with subprocesses.defer_interrupts(), error_context("Lock setup failed: failed to create session"):
-            session = Session(client, name, "delete" if limit > 1 else "")
-            opened.callback(_close_session, session)
-        lock = _create_lock(args, client, prefix, session.id)
-        _acquire(args, lock)
+
+        def open_session() -> Session:
+            with subprocesses.defer_interrupts():
+                session = Session(client, name, "delete" if args.number("n") > 1 else "")
+                # An earlier session has ended already.
+                opened.pop_all()
+                opened.callback(_close_session, session)
+            return session
+
+        lock, session = _acquire(args, client, prefix, open_session)
         stop = _Stop()
         with subprocesses.call_on_interrupt(lambda: stop.request(_INTERRUPTED)):
             code = _run_program(args, lock, session, stop)
@@ -91,14 +98,37 @@ def _log(args: Arguments, text: str) -> None:
         print(text, flush=True)
 
 
-def _acquire(args: Arguments, lock: DistributedLock) -> None:
+def _acquire(args: Arguments, client: Client, prefix: str, open_session: Callable[[], Session]) -> tuple[DistributedLock, Session]:
+    """Wait for the lock until the timeout, also through outages and the end of its session. Raises `CommandError`."""
+    with error_context("Lock setup failed: failed to create session"):
+        session = open_session()
+    lock = _create_lock(args, client, prefix, session.id)
     _log(args, "Attempting lock acquisition")
     timeout = args.duration("timeout") or args.duration("try")
-    try:
-        if not lock.acquire(Deadline(timeout.seconds if timeout else None)):
-            raise CommandError(_NOT_ACQUIRED)
-    except (RequestError, LockError) as error:
-        raise CommandError(f"Lock acquisition failed: {error}") from None
+    deadline, failure = Deadline(timeout.seconds if timeout else None), ""
+    while True:
+        try:
+            # A session that still exists is kept: it may hold the lock, if only the response was lost.
+            if failure and not session.renew():
+                session = open_session()
+                lock = _create_lock(args, client, prefix, session.id)
+            if not lock.acquire(deadline):
+                raise CommandError(_NOT_ACQUIRED)
+            return lock, session
+        except (RequestError, LockError) as error:
+            if not _is_temporary(error) or deadline.remaining_seconds() <= 0:
+                raise CommandError(f"Lock acquisition failed: {error}") from None
+            if str(error) != failure:
+                print(f"Still waiting for the lock after an error: {error}", file=sys.stderr, flush=True)
+            failure = str(error)
+        time.sleep(max(0.0, min(_RETRY_SECONDS, deadline.remaining_seconds())))
+
+
+def _is_temporary(error: Exception) -> bool:
+    if isinstance(error, StatusError):
+        # An agent that cannot reach the owner of a token refuses it with status 403.
+        return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or "token cannot be checked" in error.text
+    return isinstance(error, RequestError)
 
 
 def _release(lock: DistributedLock) -> None:
@@ -201,6 +231,7 @@ LOCK: Final = Action(
         Flag("verbose", FlagType.BOOL, "Whether to print each step."),
     ),
     "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
-    "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed.",
+    "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed. "
+    "While it waits for the lock, the command outlasts outages and restarts of the agent, with a new session if necessary.",
     own_arguments=1,
 )
