@@ -115,11 +115,23 @@ def test_only_valid_reload_replaces_watches(agent: Agent, tmp_path: Path) -> Non
     assert (tmp_path / "old").read_text() == "null\n"
 
 
+def test_reload_leaves_unchanged_watch_running(agent: Agent, tmp_path: Path) -> None:
+    unchanged = recording(tmp_path / "unchanged", "key", key="unchanged")
+    configure(agent, unchanged)
+    wait_for(tmp_path / "unchanged", "null")
+    configure(agent, recording(tmp_path / "added", "nodes"), unchanged)
+    wait_for(tmp_path / "added", "\n")
+    put(agent, "kv/unchanged", b"1")
+    assert len(wait_for(tmp_path / "unchanged", "unchanged")) == 2
+
+
 def test_reload_lets_running_handler_finish_first(agent: Agent, tmp_path: Path) -> None:
     script = f"cd {tmp_path}; echo 1 >> steps; while [ ! -e end ] && kill -0 $PPID; do sleep 0.05; done; echo 2 >> steps"
     slow = {"type": "key", "key": "slow", "args": ["sh", "-c", script]}
     configure(agent, slow)
     wait_for(tmp_path / "steps", "1")
+    configure(agent, recording(tmp_path / "without", "nodes"))
+    wait_for(tmp_path / "without", "\n")
     configure(agent, slow, recording(tmp_path / "other", "nodes"))
     wait_for(tmp_path / "other", "\n")
     (tmp_path / "end").touch()

@@ -17,7 +17,7 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.records import PASSING
 from discovery.model.watches import FIRST_RETRY_SECONDS, INDEX_VARIABLE, MAX_RETRY_SECONDS, WatchProgress, WatchQuery
-from discovery.tasks import BackgroundTasks, Pacing, follow, keep_running
+from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
 
@@ -99,14 +99,23 @@ class WatchRunner:
         self.reloaded = asyncio.Event()
 
     async def run(self) -> None:
-        """Run the configured watches. A reload replaces all of them, and their handlers continue. Cancellation kills those."""
+        """Run the configured watches. A reload replaces the changed ones, whose handlers continue. Cancellation kills those."""
+        running: list[tuple[tuple[Watch, object], asyncio.Task[None]]] = []
         try:
             while True:
                 self.reloaded.clear()
-                for watch in read_watches(self._agent.options):
-                    self._watches.spawn(keep_running(self._run, watch))
+                # With another default token, a watch may have another result at the same index.
+                default_token = self._agent.access.tokens.default
+                added = [(each, each.query.params.get("token", default_token)) for each in read_watches(self._agent.options)]
+                earlier, running = running, []
+                for settings, task in earlier:
+                    if settings in added:
+                        added.remove(settings)
+                        running.append((settings, task))
+                    else:
+                        cancel_task(task)
+                running += [(settings, self._watches.spawn(keep_running(self._run, settings[0]))) for settings in added]
                 await self.reloaded.wait()
-                await self._watches.cancel_all()
         finally:
             await self._watches.cancel_all()
             await self._handlers.cancel_all()
