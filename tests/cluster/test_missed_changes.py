@@ -127,6 +127,20 @@ def count_waiting(server: Agent) -> int:
     return int(next(gauge["Value"] for gauge in gauges if gauge["Name"].endswith("rpc.queries_blocking")))
 
 
+def test_returning_client_reads_its_own_node_with_its_services(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, clients=1)
+    (server,), (client,) = cluster.servers, cluster.clients
+    client.flags = (*client.flags, '-hcl=service { name = "web" }')
+    with running(cluster):
+        client.http("PUT", "/v1/agent/leave")
+        client.wait()
+        until(lambda: not server.http("GET", "/v1/catalog/node/c1"), "the removal of the node")
+        current_links().delay(client, server, 0.1)
+        client.start()
+        (node,) = until(lambda: [client.http("GET", "/v1/catalog/node/c1")], "the first response")
+        assert list(node["Services"]) == ["web"]
+
+
 # --- Changes of permissions ---
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

@@ -230,6 +230,9 @@ class FakeAgent:
     async def wait_for_sync(self) -> None:
         """Return at once, because there is no catalog."""
 
+    async def wait_for_first_sync(self) -> None:
+        """Return at once."""
+
     async def reload(self) -> None:
         self.calls.append(("reload",))
 

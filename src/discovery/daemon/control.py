@@ -76,6 +76,9 @@ class Control:
     async def wait_for_sync(self) -> None:
         await self._agent.syncer.wait_for_sync()
 
+    async def wait_for_first_sync(self) -> None:
+        await self._agent.syncer.wait_for_first_sync()
+
     async def reload(self) -> None:
         await self._agent.reload()
 

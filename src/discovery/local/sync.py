@@ -17,6 +17,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from itertools import islice
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -83,6 +84,7 @@ _JOIN_STAGGER_SECONDS: Final = 3.0
 _CONFIRMATION_SECONDS: Final = 5.0
 _CONFIRMATION_INTERVAL: Final = 0.5
 """Time for which the catalog is checked often after other agents had wrong information about this one."""
+_FIRST_SYNC_SECONDS: Final = 3.0
 _MAX_WAIT_SECONDS: Final = 1.0
 """Longest time that a request waits until its change is in the catalog."""
 _WAITS_PER_SECOND: Final = 10.0
@@ -160,7 +162,8 @@ class Syncer:
         """Index of the last failure of this node that a full sync has found."""
         self._pauses = 0
         self._failures = 0
-        self._has_synced = False
+        self._synced_once = asyncio.Event()
+        self._first_sync_deadline = 0.0
         self._next_sync_ended = asyncio.Event()
         """Set at the end of the next sync that starts. A running one may have missed the latest changes."""
         self._wait_limit = TokenBucket(_WAITS_PER_SECOND, _WAIT_BURST, now=0.0)
@@ -173,7 +176,7 @@ class Syncer:
     def start(self) -> None:
         """Start with a full sync."""
         loop = asyncio.get_running_loop()
-        self._full_sync_at = loop.time()
+        self._full_sync_at, self._first_sync_deadline = loop.time(), loop.time() + _FIRST_SYNC_SECONDS
         # An earlier run of the agent may have registered them.
         for key, entry in self._local.service_entries.items():
             if not self._local.is_refused(key):
@@ -195,7 +198,7 @@ class Syncer:
 
     def request_full_sync(self, *, stagger: bool = True) -> None:
         """Run a full sync soon, or at once without `stagger`. The first sync of the agent is never delayed."""
-        stagger = stagger and self._has_synced
+        stagger = stagger and self._synced_once.is_set()
         delay = self._rng.random() * _JOIN_STAGGER_SECONDS * scale_factor(self._cluster_size()) if stagger else 0.0
         self._full_sync_at = min(self._full_sync_at, asyncio.get_running_loop().time() + delay)
         self._wake.set()
@@ -222,6 +225,13 @@ class Syncer:
                 await self._next_sync_ended.wait()
         except TimeoutError:
             self._is_stalled = True
+
+    async def wait_for_first_sync(self) -> None:
+        """Wait until the catalog has this node with its services, but only during the first seconds after the start."""
+        if not self._synced_once.is_set() and asyncio.get_running_loop().time() < self._first_sync_deadline:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._first_sync_deadline):
+                    await self._synced_once.wait()
 
     def pause(self) -> None:
         """Suspend all syncs until `resume` has been called as often as `pause`."""
@@ -282,9 +292,9 @@ class Syncer:
             else:
                 self._failures, self._is_stalled = 0, False
                 if is_full_sync:
-                    if not self._has_synced:
+                    if not self._synced_once.is_set():
                         _log.info("first sync with the catalog finished")
-                    self._has_synced = True
+                    self._synced_once.set()
                     if not (expects_late_updates := started < self._late_updates_until):
                         self._local.tag_overrides.forget_unconfirmed()
                     self._schedule_full_sync(_MAX_RETRY_SECONDS if expects_late_updates else _FULL_SYNC_SECONDS)
@@ -297,7 +307,7 @@ class Syncer:
     def _has_waited_for_first_leader(self, error: Exception, started: float) -> bool:
         """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""
         waited_seconds = asyncio.get_running_loop().time() - started
-        return not self._has_synced and NoLeader().text in str(error) and waited_seconds >= _FIRST_RETRY_SECONDS
+        return not self._synced_once.is_set() and NoLeader().text in str(error) and waited_seconds >= _FIRST_RETRY_SECONDS
 
     def _schedule_retry(self) -> None:
         self._schedule_full_sync(min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16)))
@@ -335,8 +345,8 @@ class Syncer:
         self._refused.clear()
         try:
             # A server without a first leader refuses a stale read, but holds any other read until the election.
-            view, failed_at = await self._read_catalog(allow_stale=self._has_synced)
-            if self._has_synced and self._plan(view) != self._plan():
+            view, failed_at = await self._read_catalog(allow_stale=self._synced_once.is_set())
+            if self._synced_once.is_set() and self._plan(view) != self._plan():
                 # A follower may lack this agent's last update. Its older status would then seem to need no correction.
                 view, failed_at = await self._read_catalog(allow_stale=False)
             self._catalog = view

@@ -182,6 +182,9 @@ class AgentControl(Protocol):
     async def wait_for_sync(self) -> None:
         """Wait briefly until the latest change of a service or check is in the catalog. It is no error if that fails."""
 
+    async def wait_for_first_sync(self) -> None:
+        """Wait briefly until an agent that has just started is in the catalog. It is no error if that fails."""
+
     async def reload(self) -> None:
         """Read the configuration files again and apply the options that can change at runtime."""
 

@@ -16,6 +16,7 @@ from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
 from discovery.model.gateway_services import GatewayService
 from discovery.model.naming import always
+from discovery.model.identifiers import fold
 from discovery.model.records import Node, Record, ServiceNode
 from discovery.model.requests import (
     DCSpecificRequest,
@@ -139,7 +140,7 @@ async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
     "Reads a node with its services, keyed by service ID.", subpath="{node}", params=(*READ, "filter"), reply=NodeServices | None
 )
 async def read_node(context: RequestContext) -> Reply:
-    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    request = await _prepare_node_request(context)
     reply: IndexedNodeServices
     reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICES, request)
     node_services = (await filter_node_services(context.params.get("filter"), reply)).node_services
@@ -148,7 +149,7 @@ async def read_node(context: RequestContext) -> Reply:
 
 @documented("Reads a node with its services as a list.", subpath="{node}", params=(*READ, "filter"), reply=NodeServiceList)
 async def read_node_services(context: RequestContext) -> Reply:
-    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    request = await _prepare_node_request(context)
     reply: IndexedNodeServiceList
     reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICE_LIST, request)
     node_services = (await filter_node_service_list(context.params.get("filter"), reply)).node_services
@@ -159,6 +160,15 @@ async def read_node_services(context: RequestContext) -> Reply:
 async def list_gateway_services(context: RequestContext) -> Reply:
     services, meta = await read_gateway_services(context, context.require_subpath("Missing gateway name"))
     return await context.query_reply(services or [], meta, consistency=True)
+
+
+async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:
+    """Return the request for a node. Programs that start with the agent must not find its own node missing or empty."""
+    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    agent = context.api.agent
+    if request.datacenter == agent.datacenter and fold(request.node) in (fold(agent.node_name), fold(agent.node_id)):
+        await context.wait_for_servers(agent.wait_for_first_sync())
+    return request
 
 
 def _build_datacenter_request(context: RequestContext) -> DCSpecificRequest:
