@@ -88,7 +88,7 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
         ("PUT", "token", {"AccessorID": ANONYMOUS}, 400, "Invalid Token: AccessorID is already in use"),
         ("PUT", "token", {"SecretID": "x"}, 400, "Invalid Token: SecretID is not a valid UUID"),
         ("PUT", "token", {"ExpirationTTL": "30s"}, 400, "ExpirationTime cannot be less than 1m0s in the future (was 30s)"),
-        ("PUT", "token", {"ExpirationTTL": "25h"}, 400, "ExpirationTime cannot be more than 24h0m0s in the future (was 25h0m0s)"),
+        ("PUT", "token", {"ExpirationTTL": "2500000h"}, 400, "ExpirationTime cannot be more than 876000h0m0s in the future (was 2500000h0m0s)"),
         ("PUT", "token", {"ExpirationTime": "2020-01-01T00:00:00Z"}, 400, "ExpirationTime cannot be before CreateTime"),
         ("PUT", "token", {"AuthMethod": "ci"}, 400, "AuthMethod field is disallowed outside of Login"),
         ("PUT", f"token/{UNKNOWN}", {}, 400, f'Cannot find token "{UNKNOWN}"'),

@@ -16,7 +16,8 @@ from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import runtime
 
 MIN_LIFETIME: Final = Duration.from_seconds(60)
-MAX_LIFETIME: Final = Duration.from_seconds(24 * 3600)
+MAX_LIFETIME: Final = Duration.from_seconds(100 * 365 * 24 * 3600)
+"""Limit that keeps the time of the expiry within 64 bits."""
 _RESERVED: Final = "00000000-0000-0000-0000-0000000000"
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+/?[A-Za-z0-9_-]*")
