@@ -356,6 +356,5 @@ def build_name_server_groups(servers: Sequence[CheckServiceNode], view: Datacent
     return groups
 
 
-def build_pointer_records(query: Query, targets: Sequence[Name]) -> RecordSet:
-    """Return PTR records. Resolvers do not cache them, because their TTL is 0."""
-    return RecordSet(groups=[RecordGroup((Record(query.name, PTR, 0, (target,)),)) for target in targets])
+def build_pointer_records(query: Query, targets: Sequence[Name], ttl: int) -> RecordSet:
+    return RecordSet(groups=[RecordGroup((Record(query.name, PTR, ttl, (target,)),)) for target in targets])

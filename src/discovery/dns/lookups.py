@@ -412,22 +412,22 @@ class Resolver:
         if len(lookup.network) == len(query.name):
             groups = [RecordGroup((self._soa_record(query, lookup),))] if query.type == SOA else []
             return LookupResult(RecordSet(groups=groups), is_forwarded=True)
-        targets = await self._names_of_address(lookup.address, self._view(query, "")) if lookup.address else []
+        targets, ttl = await self._names_of_address(lookup.address, self._view(query, "")) if lookup.address else ([], 0)
         if not targets:
             return LookupResult(NOT_FOUND, is_forwarded=True)
-        return LookupResult(build_pointer_records(query, targets) if query.type in (PTR, ANY) else NO_DATA)
+        return LookupResult(build_pointer_records(query, targets, ttl) if query.type in (PTR, ANY) else NO_DATA)
 
-    async def _names_of_address(self, address: bytes, view: DatacenterView) -> list[Name]:
-        """Return the name of the node with this address, or else the names of the services with this service address."""
+    async def _names_of_address(self, address: bytes, view: DatacenterView) -> tuple[list[Name], int]:
+        """Return the name of the node with this address, or else those of the services with this service address, and a TTL."""
         reply, _, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(**self._query_options("")))
         for node in reply.nodes or ():
             if pack_address(node.address) == address:
                 name = view.node_name(node.node)
-                return [name] if name is not None else []
+                return [name] if name is not None else [], to_ttl(self._options.node_ttl)
         request = ServiceSpecificRequest(service_address=format_address(address), **self._query_options(""))
         services, _, _ = await self._read(methods.CATALOG_SERVICE_NODES, request)
         names = {service.service_name: view.service_name(service.service_name) for service in services.service_nodes or ()}
-        return [name for name in names.values() if name is not None]
+        return [name for name in names.values() if name is not None], 0
 
     # --- Aliases -----------------------------------------------------------------------------------------------------
 
