@@ -131,12 +131,13 @@ async def test_names_outside_zones_are_forwarded(tcp: bool) -> None:
         assert missing.rcode == "NXDOMAIN"
 
 
-async def test_queries_without_recursion_desired_are_forwarded() -> None:
+async def test_queries_without_recursion_desired_are_not_forwarded() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
-        query = dns.message.make_query("www.example.org", "A")
-        query.flags &= ~dns.flags.RD
-        assert len((await client.send(query)).answer) == 1
-        assert not server.queries[0].flags & dns.flags.RD
+        for name, kind, rcode in (("www.example.org", "A", "REFUSED"), ("1.255.255.10.in-addr.arpa", "PTR", "NXDOMAIN")):
+            query = dns.message.make_query(name, kind)
+            query.flags &= ~dns.flags.RD
+            assert (await client.send(query)).rcode == rcode
+        assert server.queries == []
 
 
 async def test_alias_target_gets_service_ttl() -> None:

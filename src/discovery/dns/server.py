@@ -42,6 +42,7 @@ from .wire import (
     OPCODE,
     QR,
     RCODE,
+    RD,
     SERVFAIL,
     MalformedMessage,
     Query,
@@ -345,7 +346,7 @@ class DnsServer:
         if normalized is not None and normalized.has_name(query.name):
             return await self._create_cacheable_response(config, packet, normalized, query, lookup, client, tcp=tcp)
         result = await config.resolver.resolve(query, lookup, client)
-        if result.is_forwarded and config.recursors:
+        if result.is_forwarded and config.recursors and query.flags & RD:
             response = await self._forward(config, packet, query, client, tcp=tcp)
             # Recursors do not know that the catalog may have addresses in a network.
             if response[3] & RCODE == NOERROR or result.record_set.rcode == NXDOMAIN:
@@ -422,8 +423,8 @@ class DnsServer:
         return encoded[2:]
 
     async def _forward(self, config: _Configuration, packet: bytes, query: Query, client: str, *, tcp: bool) -> bytes:
-        """Return the response of a recursor, or REFUSED if none is configured."""
-        if not config.recursors:
+        """Return the response of a recursor, or REFUSED if none is configured or the client has not asked for recursion."""
+        if not (config.recursors and query.flags & RD):
             return self._encode(config.options, query, REJECTED, tcp=tcp)
         try:
             response = await config.recursors.forward(packet, client, tcp=tcp)
