@@ -88,7 +88,6 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
         ("PUT", "token", {"AccessorID": ANONYMOUS}, 400, "Invalid Token: AccessorID is already in use"),
         ("PUT", "token", {"SecretID": "x"}, 400, "Invalid Token: SecretID is not a valid UUID"),
         ("PUT", "token", {"ExpirationTTL": "30s"}, 400, "ExpirationTime cannot be less than 1m0s in the future (was 30s)"),
-        ("PUT", "token", {"ExpirationTTL": "2500000h"}, 400, "ExpirationTime cannot be more than 876000h0m0s in the future (was 2500000h0m0s)"),
         ("PUT", "token", {"ExpirationTime": "2020-01-01T00:00:00Z"}, 400, "ExpirationTime cannot be before CreateTime"),
         ("PUT", "token", {"AuthMethod": "ci"}, 400, "AuthMethod field is disallowed outside of Login"),
         ("PUT", f"token/{UNKNOWN}", {}, 400, f'Cannot find token "{UNKNOWN}"'),
@@ -223,3 +222,9 @@ def test_tokens_of_writes_stay_out_of_the_raft_log(server: Agent) -> None:
     assert [call(server, *write)[0] for write in writes] == [200] * len(writes)
     assert count_in_log("logged") >= len(writes)
     assert count_in_log(MANAGEMENT) == before
+
+
+def test_token_may_live_for_years(server: Agent) -> None:
+    assert call(server, "PUT", "acl/token", {"ExpirationTTL": "87600h"})[0] == 200
+    status, text = call(server, "PUT", "acl/token", {"ExpirationTTL": "2500000h"})
+    assert (status, text) == (400, "ExpirationTime cannot be more than 876000h0m0s in the future (was 2500000h0m0s)")

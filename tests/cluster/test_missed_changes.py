@@ -116,7 +116,10 @@ def test_stale_watchers_leave_a_server_only_for_one_with_a_leader(tmp_path: Path
             assert count_waiting(used) > 1
             assert not any(each.done() for each in waiting)
             links.heal(*others)
-        until(lambda: others[0].leader() in {each.address for each in cluster.servers if fault == "silent" or each in others}, "a leader")
+        until(
+            lambda: others[0].leader() in {each.address for each in cluster.servers if fault == "silent" or each in others},
+            "a leader",
+        )
         register(others[0], "b")
         assert [len(each.result(timeout=10).value) for each in waiting] == [2, 2]
         assert len(read(queries[1]).value) == 2

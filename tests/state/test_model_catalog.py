@@ -234,7 +234,9 @@ def global_reads() -> dict[str, ReadCase]:
             lambda store: join_result(store.catalog_reads.nodes()),
             lambda model: [model.nodes[name] for name in sorted(model.nodes)],
         ),
-        "services": ReadCase(lambda store: store.catalog_reads.services(), lambda model: model.tags(), lambda model: model.services),
+        "services": ReadCase(
+            lambda store: store.catalog_reads.services(), lambda model: model.tags(), lambda model: model.services
+        ),
         "instances": ReadCase(
             lambda store: join_result(store.catalog_reads.service_dump()),
             lambda model: model.health(sorted(model.services)),

@@ -16,8 +16,8 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
-from itertools import islice
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 import msgspec

@@ -98,7 +98,9 @@ def _log(args: Arguments, text: str) -> None:
         print(text, flush=True)
 
 
-def _acquire(args: Arguments, client: Client, prefix: str, open_session: Callable[[], Session]) -> tuple[DistributedLock, Session]:
+def _acquire(
+    args: Arguments, client: Client, prefix: str, open_session: Callable[[], Session]
+) -> tuple[DistributedLock, Session]:
     """Wait for the lock until the timeout, also through outages and the end of its session. Raises `CommandError`."""
     with error_context("Lock setup failed: failed to create session"):
         session = open_session()

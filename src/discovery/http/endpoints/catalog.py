@@ -15,8 +15,8 @@ from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
 from discovery.model.gateway_services import GatewayService
-from discovery.model.naming import always
 from discovery.model.identifiers import fold
+from discovery.model.naming import always
 from discovery.model.records import Node, Record, ServiceNode
 from discovery.model.requests import (
     DCSpecificRequest,

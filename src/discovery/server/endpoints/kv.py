@@ -82,7 +82,10 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
         methods.TXN_READ,
         partial(_read_transaction, server),
         rule=Rule(
-            find_refusals=transactions.find_read_refusals, filter=transactions.filter_read_results, may_hide=transactions.may_hide, keeps_index=True,
+            find_refusals=transactions.find_read_refusals,
+            filter=transactions.filter_read_results,
+            may_hide=transactions.may_hide,
+            keeps_index=True,
         ),
         allow_stale=True,
         duration=server.metrics.txn_read,

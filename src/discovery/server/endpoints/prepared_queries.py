@@ -246,7 +246,10 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     server.add_read(methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=_filter_list))
     server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(
-        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=_filter_explanation, keeps_index=True), allow_stale=True
+        methods.PREPARED_QUERY_EXPLAIN,
+        partial(_explain, server),
+        rule=Rule(filter=_filter_explanation, keeps_index=True),
+        allow_stale=True,
     )
     # The executor filters the instances itself, before it decides about other datacenters.
     server.add_endpoint(

@@ -35,7 +35,16 @@ from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.query import get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
-from discovery.tasks import LARGE_GROUP, BackgroundTasks, OrderedSet, cancel_task, interrupted_by, replace_outcomes, runtime, start_task
+from discovery.tasks import (
+    LARGE_GROUP,
+    BackgroundTasks,
+    OrderedSet,
+    cancel_task,
+    interrupted_by,
+    replace_outcomes,
+    runtime,
+    start_task,
+)
 from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
