@@ -125,9 +125,12 @@ def test_stale_watchers_leave_a_server_only_for_one_with_a_leader(tmp_path: Path
         assert len(read(queries[1]).value) == 2
 
 
-def count_waiting(server: Agent) -> int:
-    gauges = server.http("GET", "/v1/agent/metrics")["Gauges"]
-    return int(next(gauge["Value"] for gauge in gauges if gauge["Name"].endswith("rpc.queries_blocking")))
+def read_gauge(agent: Agent, name: str) -> int:
+    gauges = manage(agent, "GET", "agent/metrics")["Gauges"]
+    return int(next(gauge["Value"] for gauge in gauges if gauge["Name"].endswith(name)))
+
+
+count_waiting = partial(read_gauge, name="rpc.queries_blocking")
 
 
 def test_returning_client_reads_its_own_node_with_its_services(tmp_path: Path) -> None:
@@ -201,6 +204,19 @@ def test_next_query_after_a_change_of_permissions_returns_a_higher_index(tmp_pat
         manage(server, "DELETE", f"acl/policy/{wide['ID']}")
         assert {(len(each.result().value), each.result().version > indexes[queries[0]]) for each in waiting} == {(0, True)}
         assert not any(each.result().value for each in undisturbed)
+
+
+def test_tokens_still_share_a_view_after_their_policy_has_changed(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=[ACL])) as cluster, background() as pool:
+        (server,), (client,) = cluster.servers, cluster.clients
+        policy = create_policy(server, "common", "")
+        tokens = [manage(server, "PUT", "acl/token", {"Policies": [policy]})["SecretID"] for _ in range(5)]
+        register(server, "a", MANAGEMENT)
+        manage(server, "PUT", f"acl/policy/{policy['ID']}", {**policy, "Rules": READ_ALL})
+        waiting = start_waiting(pool, read_indexes([(client, f"/v1/health/service/web?token={each}") for each in tokens], 1))
+        assert read_gauge(client, "client.views") == 1
+        register(server, "b", MANAGEMENT)
+        assert {len(each.result().value) for each in waiting} == {2}
 
 
 def test_index_of_permissions_waits_after_a_restore_and_is_not_that_of_a_key(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ async def test_ttl_options_apply_to_records() -> None:
         assert await get_ttls(client, "node1.node.consul", "ANY") == {11}
         assert await get_ttls(client, "0a010203.addr.consul", "A") == {11}
         assert await get_ttls(client, "consul", "NS") == {11}
-        assert await get_ttls(client, "61.0.0.127.in-addr.arpa", "PTR") == {0}
+        assert await get_ttls(client, "61.0.0.127.in-addr.arpa", "PTR") == {11}
 
 
 async def get_ttls(client: Client, name: str, record_type: str) -> set[int]:

@@ -25,6 +25,7 @@ from tests.server.rig import wait_until
 
 TOKENS = ("", "a", "b", "c")
 RULES = ("", 'service_prefix "" { policy = "read" }')
+RAISED = "for new permissions, with their index"
 
 
 def list_instances(name: str) -> list[CheckServiceNode]:
@@ -146,7 +147,7 @@ class Source:
         index, name = await self.replies.get() if request.min_query_index else (7, f"first for {request.token}")
         if isinstance(name, Exception):
             raise name
-        return r.IndexedCheckServiceNodes(index=index, nodes=list_instances(name))
+        return r.IndexedCheckServiceNodes(index=index, nodes=list_instances(name), data_index=7 if name == RAISED else 0)
 
     async def read(self, token: str = "a", **fields: Any) -> str:
         cached = await self.cache.get_refreshed(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(token=token, **fields))
@@ -173,6 +174,7 @@ def run_with_source(scenario: Callable[[Source], Awaitable[None]]) -> None:
         (8, "second", "", "second"),
         (3, "restored", "", "restored"),
         (7, "for new permissions", "", None),
+        (8, RAISED, "", None),
         (8, NoLeader(), "", None),
         (8, PermissionDenied("Permission denied"), "", "first for b"),
         (8, "for new permissions", RULES[1], "first for b"),

@@ -87,7 +87,7 @@ def write_role(**fields: Any) -> Any:
         (create(expiration_ttl=Duration(NOW), expiration_time=2 * NOW), "both"),
         (create(expiration_time=NOW - 1), "before CreateTime"),
         (create(expiration_ttl=Duration(60 * SECOND - 1)), "less than"),
-        (create(expiration_ttl=Duration(86400 * SECOND + 1)), "more than"),
+        (create(expiration_ttl=Duration(36500 * 86400 * SECOND + 1)), "more than"),
         (create(policies=[AclLink(ROLE.id)]), "policy with ID"),
         (create(roles=[AclLink(name=POLICY.name)]), "role with name"),
         (create(local=True, service_identities=[ServiceIdentity("web", ["dc1"])]), "local token"),

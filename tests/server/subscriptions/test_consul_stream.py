@@ -243,9 +243,10 @@ async def test_token_sees_its_instances_until_its_permissions_change(tmp_path: P
 
         await tokens.grant("t", "service:read:web", "node:read:b")
         await stream.expect_end(Code.ABORTED)
-        stream = Stream(channel, request("t", index=stream.index))
+        stream = Stream(channel, request("t", index=(former_index := stream.index)))
         assert await stream.call.read() == health_events.NEW_SNAPSHOT_FOLLOWS
         assert await stream.read_snapshot() == ["+b/web critical"]
+        assert stream.index > former_index
         await tokens.revoke("t")
         await stream.expect_end(Code.ABORTED)
 

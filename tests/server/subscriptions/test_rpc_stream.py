@@ -77,9 +77,9 @@ class View:
         """Read until the view equals a direct read."""
         direct = await server.call(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(**self.options))
         async with asyncio.timeout(TIMEOUT):
-            while self.last.index < direct.index:
+            while (index := max(self.last.index, self.last.changed_index)) < direct.index:
                 await self.read()
-        assert (self.last.index, self.last.results_filtered_by_acls) == (direct.index, direct.results_filtered_by_acls)
+        assert (index, self.last.results_filtered_by_acls) == (direct.index, direct.results_filtered_by_acls)
         assert self.instances == {(fold(row.node.node), fold(row.service.id)): row for row in direct.nodes}
 
 
