@@ -51,7 +51,8 @@ class MetaInBody(Record, frozen=True, kw_only=True):
 
 def list_meta_fields(meta: QueryMeta) -> dict[str, Any]:
     """Return the fields of `MetaInBody`. As in the header, the index is never 0."""
-    return {name: getattr(meta, name) for name in QueryMeta.__struct_fields__} | {"index": meta.index or 1}
+    fields = {name: getattr(meta, name) for name in QueryMeta.__struct_fields__ if name != "data_index"}
+    return fields | {"index": meta.index or 1}
 
 
 class InstanceWithNullLists(Record, frozen=True):
