@@ -67,6 +67,7 @@ class Group(Generic[IdentitiesT]):
         leader_link: _Link,
         forward_to_datacenter: ForwardToDatacenter,
         hold_time: float,
+        is_main: bool = True,
         explain_no_leader: Callable[[], str] = str,
         rng: random.Random,
         metrics: Metrics,
@@ -103,6 +104,7 @@ class Group(Generic[IdentitiesT]):
             finish_entry=replica.finish_entry,
             is_called_by_server=is_called_by_server,
             requires_key_list=options.access.requires_key_list,
+            is_main_group=is_main,
         )
         self.guard = guard if options.access.enabled else None
         self.blocking_queries = BlockingQueries(
@@ -111,6 +113,7 @@ class Group(Generic[IdentitiesT]):
             default_wait=options.default_query_time,
             max_wait=options.max_query_time,
             finish_entry=replica.finish_entry,
+            catch_up=self._catch_up,
         )
         self.lock_delays = LockDelays(replica, store)
         self.dispatcher = Dispatcher(
@@ -130,6 +133,9 @@ class Group(Generic[IdentitiesT]):
             metrics=metrics,
             guard=self.guard,
         )
+
+    async def _catch_up(self) -> bool:
+        return await self.dispatcher.confirm_consistency()
 
     def attach(
         self, context: GroupContext, duties: LeaderTasks, limits: PortLimits, failed: Callable[[BaseException], None]

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -24,9 +25,9 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.query import reduce_wait
+from discovery.model.query import ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
-from discovery.tasks import Pacing, cancel_task, follow, keep_running, runtime, start_task
+from discovery.tasks import Pacing, cancel_task, follow, interrupted_by, keep_running, runtime, start_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -42,6 +43,8 @@ REMOTE_WAIT_NS: Final = 30 * 10**9
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _DEFAULT_WAIT_SECONDS: Final = 300.0
 _CATCH_UP_SECONDS: Final = 2.0
+_RECOVERY_WAIT_NS: Final = 5 * 10**9
+"""Duration of a refresh after an error. The servers may have been rebuilt, and have other data at a lower index."""
 
 
 class CachedReply(msgspec.Struct, frozen=True):
@@ -104,9 +107,11 @@ class ReadCache:
     async def get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply:
         """Return the reply with background refresh. A blocking query waits until the cached reply has a newer index."""
         while True:
+            started = self._clock()
             reply = await self._get_refreshed(method, request)
             if reply is not None:
                 return reply
+            request = reduce_wait(request, self._clock() - started)
 
     async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply | None:
         """Return the reply, or None if the request has to start again because permissions have changed."""
@@ -125,20 +130,26 @@ class ReadCache:
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
         if 0 < request.min_query_index >= entry.reply.index:
-            started, age = self._clock(), None
-            is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
+            started, first_index, age = self._clock(), entry.reply.index, None
+            is_behind = False
+            on_change = partial(self._identities.on_change, request.token)
+            async with interrupted_by(on_change):
+                is_behind = await _wait_for_index(entry, request, _CATCH_UP_SECONDS)
             if is_behind and await self._find_key(method, query) == key:
                 # Only a server can tell whether the higher index is from before a restore.
                 rest = msgspec.structs.replace(
                     query, min_query_index=request.min_query_index, max_query_time=request.max_query_time
                 )
+                has_changed = entry.reply.index != first_index
+                rest = ask_leader_at_once(rest) if has_changed else reduce_wait(rest, self._clock() - started)
                 try:
-                    return CachedReply(await self.delegate.call(method, reduce_wait(rest, self._clock() - started)), None)
+                    return CachedReply(await self.delegate.call(method, rest), None)
                 except DiscoveryError as error:
                     if is_refusal(error):
                         raise
                 # The cache has to outlast an outage of the servers.
-                await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
+                async with interrupted_by(on_change):
+                    await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
             if entry.is_dropped or await self._find_key(method, query) != key:
                 return None
         level = "stale" if request.allow_stale else "leader"
@@ -214,11 +225,19 @@ class ReadCache:
         async def read(index: int) -> int | None:
             if self._clock() - entry.used_at >= UNUSED_SECONDS:
                 return None
-            query = msgspec.structs.replace(request, min_query_index=index, max_query_time=wait_ns)
+            has_failed = entry.failing_since is not None
+            query = msgspec.structs.replace(
+                request, min_query_index=index, max_query_time=_RECOVERY_WAIT_NS if has_failed else wait_ns
+            )
             reply = await self.delegate.call(method, query)
             if not self._is_current(key, entry):
                 return None
+            if has_failed and reply.index < index and not reply.known_leader:
+                # That server may only lag.
+                return index
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
+            if is_shared and reply.data_index and reply.index > max(index, self._identities.find(entry.token).changed_index):
+                return index
             entry.update(entry.reply if is_shared and reply.index == index else reply)
             return int(reply.index)
 
