@@ -8,21 +8,20 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from .history import Result, parse_steps, reduce, simulate
-from .planted import BUGS, plant
-from .steps import KINDS
+from .history import FIRST_FEDERATION_SEED, Result, list_kinds, parse_steps, reduce, simulate
+from .planted import BUGS, FEDERATION_BUGS, plant
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/simulate", description=__doc__)
-    parser.add_argument("--seed", type=int, default=0, help="first seed")
+    parser.add_argument("--seed", type=int, default=0, help=f"first seed; from {FIRST_FEDERATION_SEED} on, three datacenters")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="time after which no further seed begins")
     parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
     parser.add_argument("--replay", type=parse_steps, metavar="STEPS", help="steps to run instead of generated ones")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new folder for the logs and data of each seed")
-    parser.add_argument("--plant", choices=BUGS, help="bug to plant")
+    parser.add_argument("--plant", choices=BUGS | FEDERATION_BUGS, help="bug to plant")
     arguments = parser.parse_args()
     started, seeds = time.monotonic(), range(arguments.seed, arguments.seed + arguments.seeds)
     results: list[Result] = []
@@ -36,7 +35,8 @@ def main() -> int:
     hours = sum(each.seconds for each in results) / 3600
     print(f"{len(results)} seeds, {len(failed)} failed {failed}, {hours:.2f} simulated hours, {time.monotonic() - started:.0f} s")
     for title, is_fault in (("faults", True), ("operations", False)):
-        print(f"{title}:", ", ".join(f"{name} {counts[name]}" for name in sorted(KINDS) if KINDS[name].is_fault == is_fault))
+        names = [name for name, kind in list_kinds(arguments.seed).items() if kind.is_fault == is_fault]
+        print(f"{title}:", ", ".join(f"{name} {counts[name]}" for name in names))
     return 1 if failed else 0
 
 

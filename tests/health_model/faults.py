@@ -60,7 +60,10 @@ class Faults(Part):
         others = [machine for machine in self.fleet.machines if machine not in side]
         apply = rng.choice([self._links.cut, self._links.silence])
         for machine in side:
-            self._add_link_fault(Fault("separated", machine, self._apply_links, others), apply)
+            self.separate(machine, others, apply)
+
+    def separate(self, machine: Machine, others: list[Machine], apply: Callable[..., object]) -> None:
+        self._add_link_fault(Fault("separated", machine, self._apply_links, others), apply)
 
     def _disturb(self, rng: random.Random, kind: str, apply: Callable[..., object], *, is_total: bool = False) -> None:
         """Disturb the links between one agent and all others, or some of them."""
@@ -140,6 +143,11 @@ class Faults(Part):
         machine = self.fleet.pick_victim(rng)
         if not self.fleet.try_damage(machine):
             return False
+        self._maybe_start(rng, self.delete_data(machine, keeps_id=keeps_id))
+        return True
+
+    def delete_data(self, machine: Machine, *, keeps_id: bool) -> Fault:
+        """Stop an agent, and delete its data directory. Return the fault whose end starts it again."""
         stopped = self.fleet.stop(machine)
         self.fleet.note(f"{machine} loses its data directory")
         if machine.data_dir.exists():
@@ -148,8 +156,7 @@ class Faults(Part):
             machine.config["node_id"] = self.fleet.create_id()
         for part in self.fleet.parts:
             part.on_data_lost(machine)
-        self._maybe_start(rng, stopped)
-        return True
+        return stopped
 
     @fault(1.5)
     def flip_bit(self, rng: random.Random) -> bool:

@@ -7,7 +7,7 @@ import math
 import random
 import signal
 import uuid
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -59,6 +59,10 @@ class Machine(Agent):
     @property
     def is_server(self) -> bool:
         return bool(self.config["server"])
+
+    @property
+    def datacenter(self) -> str:
+        return str(self.config["datacenter"])
 
     def write_config(self) -> None:
         self._file.write_text(json.dumps(self.config))
@@ -128,6 +132,9 @@ class Part:
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
         """Reset the model to a result of `describe_state`. `called` is the `tick` before the request."""
 
+    def recover(self) -> None:
+        """Do what the documentation asks of operators after the faults have ended."""
+
     def check_available(self, machine: Machine) -> None:
         """Check that a sound agent works although one server may be bad. It is repeated until it passes, for a limited time."""
 
@@ -164,9 +171,14 @@ class _Users:
 class Fleet:
     """All agents of one history. The token of client agents may write nodes, but not services, as the documentation advises."""
 
+    policies = _POLICIES
+    tokens: Mapping[str, str] = {_READ_TOKEN: "read", _AGENT_TOKEN: "agent"}
+    """Names of policies by the secrets of the tokens that the configuration has."""
+
     def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
         self.back_end, self._folder, self._rng = back_end, folder, rng
-        self.size = rng.choice([3, 3, 3, 4, 5])
+        self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
+        """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
         self._snapshot_threshold = rng.choice([16, 16384])
         self._authority = Authority(folder)
@@ -186,6 +198,8 @@ class Fleet:
         """Servers that may lack their data or their vote, until the cluster is healthy again."""
         self.has_had_outage = True
         """Whether there was a fault since the cluster was last healthy."""
+        self.patient_until = 0.0
+        """Time until which the documentation allows that results are outdated, also without a fault."""
         self.changed_at = 0.0
         """Time at which a watcher last saw a change."""
         self.trace: list[str] = []
@@ -204,12 +218,19 @@ class Fleet:
     def servers(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.is_server]
 
+    def list_machines(self, datacenter: str) -> list[Machine]:
+        return [machine for machine in self.machines if machine.datacenter == datacenter]
+
+    def list_servers(self, datacenter: str) -> list[Machine]:
+        return [machine for machine in self.servers if machine.datacenter == datacenter]
+
     def create_id(self) -> str:
         return str(uuid.UUID(int=self._rng.getrandbits(128), version=4))
 
-    def add_machine(self, *, is_server: bool) -> Machine:
+    def add_machine(self, *, is_server: bool, datacenter: str = "dc1") -> Machine:
         machine = Machine(self._folder, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}")
         machine.config = {
+            "datacenter": datacenter,
             "node_id": self.create_id(),
             "encrypt": "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=",
             "ports": {"serf_wan": -1},
@@ -224,14 +245,15 @@ class Fleet:
         return machine
 
     def set_role(self, machine: Machine, *, is_server: bool) -> None:
-        certificate, key = self._authority.issue(machine.name, f"{'server' if is_server else 'client'}.dc1.consul")
+        role, size = "server" if is_server else "client", self.sizes[machine.datacenter]
+        certificate, key = self._authority.issue(machine.name, f"{role}.{machine.datacenter}.consul")
         tls: dict[str, object] = {"ca_file": self._authority.file, "cert_file": certificate, "key_file": key}
         tls |= dict.fromkeys(("verify_incoming", "verify_outgoing", "verify_server_hostname"), True)
         tokens = {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN} if is_server else {"agent": _AGENT_TOKEN}
         acl = {"enabled": True, "default_policy": "deny", "tokens": tokens | {"default": _READ_TOKEN}}
         of_servers = {
-            "bootstrap_expect": self.size,
-            "autopilot": {"min_quorum": self.size if self.has_min_quorum else 0},
+            "bootstrap_expect": size,
+            "autopilot": {"min_quorum": size if self.has_min_quorum else 0},
             "raft_snapshot_threshold": self._snapshot_threshold,
             "raft_trailing_logs": self._snapshot_threshold // 2,
             "raft_snapshot_interval": "5s",
@@ -240,7 +262,7 @@ class Fleet:
         machine.config |= {"server": is_server, "tls": {"internal_rpc": tls}, "acl": acl} | (of_servers if is_server else {})
 
     def start(self, machine: Machine) -> None:
-        machine.config["retry_join"] = [server.address for server in self.servers]
+        machine.config["retry_join"] = [server.address for server in self.list_servers(machine.datacenter)]
         machine.write_config()
         for part in self.parts:
             part.before_start(machine)
@@ -252,17 +274,15 @@ class Fleet:
     def running(self) -> Iterator[None]:
         """Start the agents and create their tokens. Kill all agents at the end."""
         try:
-            for is_server in [True] * self.size + [False] * self._rng.choice([1, 2]):
-                self.add_machine(is_server=is_server)
+            for datacenter, size in self.sizes.items():
+                for is_server in [True] * size + [False] * (self._rng.choice([1, 2]) if len(self.sizes) == 1 else 1):
+                    self.add_machine(is_server=is_server, datacenter=datacenter)
             for server in self.servers:
                 self.start(server)
             first = self.servers[0]
             self.retry(lambda: self.call(first, "GET", "/v1/acl/token/self"), 60)
-            for name, rules in _POLICIES.items():
-                self.call(first, "PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
-            for secret, policy in ((_READ_TOKEN, "read"), (_AGENT_TOKEN, "agent")):
-                self.call(first, "PUT", "/v1/acl/token", {"SecretID": secret, "Policies": [{"Name": policy}]})
-            for client in self.machines[self.size :]:
+            self.create_tokens(first)
+            for client in [machine for machine in self.machines if not machine.is_server]:
                 self.start(client)
             yield
         finally:
@@ -271,6 +291,15 @@ class Fleet:
             self._users.kill()
             for machine in self.machines:
                 machine.kill()
+
+    def create_tokens(self, server: Machine) -> None:
+        """Create those of `policies` and `tokens` that are missing."""
+        for name, rules in self.policies.items():
+            if self.request(server, "GET", f"/v1/acl/policy/name/{name}").status != 200:
+                self.call(server, "PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
+        for secret, policy in self.tokens.items():
+            if self.request(server, "GET", "/v1/acl/token/self", token=secret).status != 200:
+                self.call(server, "PUT", "/v1/acl/token", {"SecretID": secret, "Policies": [{"Name": policy}]})
 
     # --- Faults ------------------------------------------------------------------------------------------------------
 
@@ -289,6 +318,12 @@ class Fleet:
         self.note(f"{fault.machine}: no longer {fault.kind}")
         self.faults.remove(fault)
         fault.end()
+
+    def on_healthy(self) -> None:
+        """Forget the faults that have ended."""
+        self.damaged.clear()
+        self.replaced_at.clear()
+        self.has_had_outage = False
 
     def has_fault(self, machine: Machine, *kinds: str) -> bool:
         return any(fault.machine is machine and fault.kind in kinds for fault in self.faults)
@@ -310,7 +345,8 @@ class Fleet:
         if machine.is_server:
             # After its promotion, a new server and its predecessor are two voters.
             may_vote_twice = self.now() > self.replaced_at.get(machine, math.inf) + _PROMOTION_SECONDS
-            if may_vote_twice or 2 * len(self.damaged | {machine}) >= self.size:
+            damaged = {each for each in self.damaged if each.datacenter == machine.datacenter} | {machine}
+            if may_vote_twice or 2 * len(damaged) >= self.sizes[machine.datacenter]:
                 return False
             self.damaged.add(machine)
         return True

@@ -14,18 +14,24 @@ from typing import Final, NamedTuple
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
+from .copies import Copies
+from .datacenters import Datacenters, Federation
 from .disks import Disks
 from .faults import Faults
-from .fleet import Fleet
+from .fleet import Fleet, Part
 from .keys import Keys
 from .operators import Operators
 from .ranges import Ranges
+from .rights import Rights
 from .services import Services
-from .steps import KINDS
+from .steps import KINDS, Kind
 from .tokens import Tokens
 from .watchers import Watchers
 
 PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers)
+FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
+FIRST_FEDERATION_SEED: Final = 1_000_000
+"""The fleets of this seed and all later ones have three datacenters."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -73,6 +79,15 @@ def count_faults(counts: Counter[str]) -> int:
     return sum(count for name, count in counts.items() if KINDS[name].is_fault)
 
 
+def list_parts(seed: int) -> tuple[type[Part], ...]:
+    return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS
+
+
+def list_kinds(seed: int) -> dict[str, Kind]:
+    parts = [part.__name__ for part in list_parts(seed)]
+    return {name: kind for name, kind in sorted(KINDS.items()) if kind.part in parts or name == "settle"}
+
+
 def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     """Yield steps until `counts` has enough operations and faults.
 
@@ -80,8 +95,9 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     (Groce et al., "Swarm Testing", 2012).
     """
     rng = random.Random(f"steps {seed}")
-    of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in PARTS}
-    weights = {name: kind.weight * of_parts[kind.part] * rng.choice([0.1, 1, 1, 3]) for name, kind in sorted(KINDS.items())}
+    of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed)}
+    kinds = list_kinds(seed)
+    weights = {name: kind.weight * of_parts.get(kind.part, 1) * rng.choice([0.1, 1, 1, 3]) for name, kind in kinds.items()}
     weights["settle"] = sum(weights.values()) * rng.choice([0.01, 0.03, 0.1])
     while (missing := MIN_OPERATIONS + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < MIN_FAULTS:
         names = [name for name in weights if missing > 0 or KINDS[name].is_fault]
@@ -93,9 +109,10 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
     result = Result(seed)
     try:
         with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
-            fleet = Fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
+            create_fleet = Fleet if seed < FIRST_FEDERATION_SEED else Federation
+            fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
             fleet.has_range, result.trace = seed % 2 == 0, fleet.trace
-            fleet.parts = [part(fleet) for part in PARTS]
+            fleet.parts = [part(fleet) for part in list_parts(seed)]
             with fleet.running():
                 _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
             result.seconds = fleet.now() - START_SECONDS
@@ -107,7 +124,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
 
 
 def _run(fleet: Fleet, steps: Iterable[Step], result: Result) -> None:
-    parts, operators = {type(part).__name__: part for part in fleet.parts}, fleet.find_part(Operators)
+    parts, operators = {kind.__name__: part for part in fleet.parts for kind in type(part).__mro__}, fleet.find_part(Operators)
     operators.wait_until_healthy()
     for part in fleet.parts:
         part.prepare()
@@ -138,7 +155,7 @@ def reduce(failed: Result, seconds: float) -> Result:
         failed = result if result.place == failed.place else failed
         return failed is result
 
-    for part in PARTS:
+    for part in list_parts(failed.seed):
         try_steps([step for step in failed.steps if KINDS[step.name].part != part.__name__])
     while size > 1:
         size, start = (min(size, len(failed.steps)) + 1) // 2, 0

@@ -22,12 +22,15 @@ _ALIVE: Final = 1
 _STATE_PATHS: Final = ("kv/?recurse&", "catalog/nodes?", "health/state/any?", "session/list?", "acl/tokens?", "acl/policies?")
 
 
+def list_live_members(fleet: Fleet, machine: Machine, query: str = "") -> list[str]:
+    members = fleet.call(machine, "GET", f"/v1/agent/members{query}")
+    return sorted(member["Name"] for member in members if member["Status"] == _ALIVE)
+
+
 class Operators(Part):
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
         self._backups: list[tuple[bytes, list[object]]] = []
-        self._synced_at = 0.0
-        """Time by which all agents have repaired the catalog after the last restore."""
 
     # --- Servers -----------------------------------------------------------------------------------------------------
 
@@ -48,7 +51,7 @@ class Operators(Part):
     @operation(0.7)
     def turn_server_into_client(self, rng: random.Random) -> bool:
         fleet, old = self.fleet, self.fleet.pick_victim(rng, only_servers=True)
-        if len(fleet.machines) > fleet.size + 2 or not fleet.try_damage(old):
+        if len(fleet.machines) > fleet.sizes[old.datacenter] + 2 or not fleet.try_damage(old):
             return False
         stopped = fleet.stop(old, rng.choice([signal.SIGKILL, signal.SIGTERM]))
         fleet.set_role(old, is_server=False)
@@ -104,7 +107,7 @@ class Operators(Part):
         assert response.status == 200 or fleet.has_had_outage, f"restore through {machine}: {response}"
         if response.status == REFUSED:
             return False
-        fleet.has_had_outage, self._synced_at = True, fleet.now() + FULL_SYNC_SECONDS
+        fleet.has_had_outage, fleet.patient_until = True, fleet.now() + FULL_SYNC_SECONDS
         for part, state in zip(fleet.parts, states, strict=True):
             part.on_restore(state, called, response.status == 200)
         if response.status != 200:
@@ -122,7 +125,7 @@ class Operators(Part):
             return False
         for machine in fleet.list_sound():
             for part in fleet.parts:
-                fleet.retry(partial(part.check_available, machine), max(FAILOVER_SECONDS, self._synced_at - fleet.now()))
+                fleet.retry(partial(part.check_available, machine), max(FAILOVER_SECONDS, fleet.patient_until - fleet.now()))
         return True
 
     @operation(2)
@@ -143,6 +146,8 @@ class Operators(Part):
         fleet = self.fleet
         while fleet.faults:
             fleet.end_fault(fleet.faults[0])
+        for part in fleet.parts:
+            part.recover()
         self.wait_until_healthy()
         fleet.changed_at = started = fleet.now()
         while True:
@@ -156,54 +161,57 @@ class Operators(Part):
                     part.check_converged()
                 break
             except AssertionError:
-                if not fleet.has_had_outage or (quiet_seconds >= RECOVERY_SECONDS and fleet.now() >= self._synced_at):
+                if (not fleet.has_had_outage or quiet_seconds >= RECOVERY_SECONDS) and fleet.now() >= fleet.patient_until:
                     raise
         for part in fleet.parts:
             part.check_history()
-        fleet.damaged.clear()
-        fleet.replaced_at.clear()
-        fleet.has_had_outage = False
+        fleet.on_healthy()
 
     def wait_until_healthy(self) -> None:
         self.fleet.retry(self._check_healthy, HEALING_SECONDS)
 
     def _check_healthy(self) -> None:
         self._check_members()
-        self._check_voters()
+        for datacenter in self.fleet.sizes:
+            self._check_voters(self.fleet.list_servers(datacenter))
 
     def _check_members(self) -> None:
-        expected = sorted(machine.name for machine in self.fleet.list_running())
-        for machine in self.fleet.list_running():
-            members = self.fleet.call(machine, "GET", "/v1/agent/members")
-            alive = sorted(member["Name"] for member in members if member["Status"] == _ALIVE)
+        running = self.fleet.list_running()
+        for machine in running:
+            expected = sorted(each.name for each in running if each.datacenter == machine.datacenter)
+            alive = list_live_members(self.fleet, machine)
             assert alive == expected, f"{machine} has the live members {alive} instead of {expected}"
 
-    def _check_voters(self) -> None:
-        health = self.fleet.call(self.fleet.servers[0], "GET", "/v1/operator/autopilot/health")
+    def _check_voters(self, servers: list[Machine]) -> None:
+        health = self.fleet.call(servers[0], "GET", "/v1/operator/autopilot/health")
         voters = {server["ID"] for server in health["Servers"] if server["Voter"] and server["Healthy"]}
-        expected = {server.config["node_id"] for server in self.fleet.servers}
-        assert (voters, len(health["Servers"])) == (expected, len(expected)), f"not exactly {self.fleet.servers} vote: {health}"
+        expected = {server.config["node_id"] for server in servers}
+        assert (voters, len(health["Servers"])) == (expected, len(expected)), f"not exactly {servers} vote: {health}"
 
     def check_converged(self) -> None:
         self._check_healthy()
-        fleet, first = self.fleet, self.fleet.servers[0]
-        listed = {entry["Node"]["Node"] for entry in fleet.call(first, "GET", "/v1/health/service/consul?passing")}
-        names = {server.name for server in fleet.servers}
+        for datacenter in self.fleet.sizes:
+            self._check_catalog(datacenter)
+            self._check_equal_states(datacenter)
+        self._check_metrics()
+
+    def _check_catalog(self, datacenter: str) -> None:
+        fleet, servers = self.fleet, self.fleet.list_servers(datacenter)
+        listed = {entry["Node"]["Node"] for entry in fleet.call(servers[0], "GET", "/v1/health/service/consul?passing")}
+        names = {server.name for server in servers}
         assert listed <= names, f"the service consul has the nodes {listed}, but the servers are {names}"
-        nodes = {node["Node"].lower(): node["ID"] for node in fleet.call(first, "GET", "/v1/catalog/nodes")}
-        for machine in fleet.machines:
+        nodes = {node["Node"].lower(): node["ID"] for node in fleet.call(servers[0], "GET", "/v1/catalog/nodes")}
+        for machine in fleet.list_machines(datacenter):
             assert nodes.get(machine.name.lower()) == machine.config["node_id"], (
                 f"the catalog lacks {machine} with its ID: {nodes}"
             )
-        self._check_equal_states()
-        self._check_metrics()
 
-    def _check_equal_states(self) -> None:
-        statuses = self.fleet.run(self._compare_digests(self.fleet.machines[-1]))
+    def _check_equal_states(self, datacenter: str) -> None:
+        statuses = self.fleet.run(self._compare_digests(self.fleet.list_machines(datacenter)[-1]))
         assert statuses == {"agrees"}, f"not all servers were compared: {statuses}"
         for path in _STATE_PATHS:
             states: dict[Machine, Any] = {}
-            for server in self.fleet.servers:
+            for server in self.fleet.list_servers(datacenter):
                 response = self.fleet.request(server, "GET", f"/v1/{path}stale")
                 states[server] = response.status, response.body
             assert len(set(states.values())) == 1, f"the servers differ in {path} {states}"

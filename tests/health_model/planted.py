@@ -5,17 +5,26 @@ from collections.abc import Iterator
 from typing import Any, Final
 from unittest import mock
 
+from msgspec.structs import replace
+
 from discovery.features.ranges.logic.freshness import Freshness
+from discovery.http.request import read_cache
 from discovery.local import services
 from discovery.local.tag_overrides import TagOverrides
+from discovery.model.errors import RequestFailed
 from discovery.model.filters import evaluation
 from discovery.raft.core import Raft
+from discovery.server.leader.access import AccessDuty
+from discovery.server.leader.acl_replication import AclReplicator
+from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
 _ADD_SERVICE: Final = services.LocalState.add_service
+_STORE_POLICIES: Final = AclReplicator._store_policies
+_STORE_TOKENS: Final = AclReplicator._store_tokens
 
 
 def _trust_empty_log(raft: Raft, *arguments: Any, **keywords: Any) -> None:
@@ -28,8 +37,25 @@ def _replace_maintenance(*arguments: Any, **keywords: Any) -> None:
         _ADD_SERVICE(*arguments, **keywords)
 
 
-async def _keep_former_server(reconciler: Reconciler, client: object) -> bool:
+async def _agree(*arguments: object) -> bool:
     return True
+
+
+async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> None:
+    """Take a policy for copied if it was once listed with the same index, although it was deleted since."""
+    seen, copies = vars(replicator).setdefault("seen", set()), replicator._store.acl.policies.rows
+    policies = [each for each in listed.policies or () if each.id in copies or (each.id, each.modify_index) not in seen]
+    await _STORE_POLICIES(replicator, replace(listed, policies=policies))
+    seen.update((each.id, each.modify_index) for each in policies)
+
+
+async def _write_tokens_first(replicator: AclReplicator, listed: Any) -> None:
+    """Store new tokens before old ones are deleted, which fails if a secret has passed from one to another."""
+    acl = replicator._store.acl
+    for stub in listed.tokens:
+        if (holder := acl.find_token(stub.secret_id)) and not holder.local and holder.accessor != stub.accessor_id:
+            raise RequestFailed("Provided SecretID is already in use")
+    await _STORE_TOKENS(replicator, listed)
 
 
 BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
@@ -46,15 +72,23 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     },
     "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
-    "former-server-stays": {(Reconciler, "_remove_former_server"): _keep_former_server},
+    "former-server-stays": {(Reconciler, "_remove_former_server"): _agree},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
 }
 """Replacements by owner and attribute, for each name."""
+FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "cache-shared-between-datacenters": {(read_cache, "is_decided_locally"): lambda method, request, datacenter: True},
+    "promoted-secondary-bootstraps": {(AccessDuty, "close_bootstrap_if_set_up"): _agree},
+    "restore-not-replicated": {(AclReplicator, "_store_policies"): _skip_restored_policies},
+    "replication-stops": {(AclReplicator, "_store_tokens"): _write_tokens_first},
+    "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
+}
+"""The same for bugs that need several datacenters."""
 
 
 @contextlib.contextmanager
 def plant(name: str | None) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
-        for (owner, attribute), replacement in BUGS[name].items() if name else ():
+        for (owner, attribute), replacement in (BUGS | FEDERATION_BUGS)[name].items() if name else ():
             stack.enter_context(mock.patch.object(owner, attribute, replacement))
         yield

@@ -2,10 +2,11 @@
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from .fleet import Fleet, Machine, Part, Response
+from .fleet import ROOT_TOKEN, Fleet, Machine, Part, Response
 from .steps import operation
 
 _PATHS: Final = (
@@ -14,20 +15,25 @@ _PATHS: Final = (
     *("health/service/web?", "health/service/db?passing&", "health/service/consul?", "health/checks/db?", "health/state/any?"),
 )
 _RETRY_SECONDS: Final = 1.0
+_MAX_RESPONSES: Final = 100
+"""Number of responses in a second that no history can cause by changes."""
 
 
 class Watcher:
     """Client that repeats a blocking query as Consul's documentation advises. It keeps its index through errors."""
 
-    def __init__(self, fleet: Fleet, machine: Machine, path: str, mode: str, report: Callable[[Any], object]) -> None:
-        self.machine, self.path, self.mode = machine, path, mode
+    def __init__(self, fleet: Fleet, machine: Machine, path: str, mode: str, report: Callable[[Any], object], token: str) -> None:
+        self.machine, self.path, self.mode, self.token = machine, path, mode, token
         self.last: Response | None = None
         fleet.spawn(self._run(fleet, report))
 
     async def _run(self, fleet: Fleet, report: Callable[[Any], object]) -> None:
-        index = 0
+        index, times = 0, deque[float](maxlen=_MAX_RESPONSES)
         while self.machine in fleet.machines:
-            response = await self.machine.send("GET", f"/v1/{self.path}{self.mode}index={index}&wait=10m", timeout=660)
+            path = f"/v1/{self.path}{self.mode}index={index}&wait=10m"
+            response = await self.machine.send("GET", path, token=self.token, timeout=660)
+            times.append(fleet.now())
+            assert len(times) < _MAX_RESPONSES or times[-1] > times[0] + 1, f"the watcher of {path} on {self.machine} spins"
             if response.status not in (200, 404):
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
@@ -43,9 +49,16 @@ class Watchers(Part):
         super().__init__(fleet)
         self._watchers: list[Watcher] = []
 
-    def add(self, machine: Machine, path: str, mode: str = "", report: Callable[[Any], object] = lambda value: None) -> None:
+    def add(
+        self,
+        machine: Machine,
+        path: str,
+        mode: str = "",
+        report: Callable[[Any], object] = lambda value: None,
+        token: str = ROOT_TOKEN,
+    ) -> None:
         self.fleet.note(f"watch {path}{mode} on {machine}")
-        self._watchers.append(Watcher(self.fleet, machine, path, mode, report))
+        self._watchers.append(Watcher(self.fleet, machine, path, mode, report, token))
 
     @operation(4)
     def watch(self, rng: random.Random) -> None:
@@ -55,7 +68,10 @@ class Watchers(Part):
     def check_converged(self) -> None:
         for watcher in self._watchers:
             if watcher.machine in self.fleet.machines:
-                current = self.fleet.request(self.fleet.servers[0], "GET", f"/v1/{watcher.path}consistent")
+                server = self.fleet.list_servers(watcher.machine.datacenter)[0]
+                current = self.fleet.request(server, "GET", f"/v1/{watcher.path}consistent", token=watcher.token)
+                if current.status == 403 and watcher.token != ROOT_TOKEN:
+                    continue
                 assert current.status in (200, 404), f"{watcher.path}: {current}"
                 text = f"the watcher of {watcher.path}{watcher.mode} on {watcher.machine} has {watcher.last} instead of {current}"
                 assert watcher.last is not None, text

@@ -50,7 +50,6 @@ SERVICES: Final = ("services",)
 """Topic of all service instances."""
 SERVICE_NAMES: Final = ("service-names",)
 """Topic that only release 0.2.0 reads. It is a part of the snapshots."""
-"""Topic of the list of services with their tags."""
 CHECKS: Final = ("checks",)
 
 _STANDARD_STATUSES: Final = frozenset({PASSING, WARNING, CRITICAL})
