@@ -2,7 +2,6 @@
 
 import json
 import random
-from itertools import pairwise
 from typing import Any, Final
 
 from cryptography import x509
@@ -120,7 +119,7 @@ class Copies(Part):
             assert roots[field] == expected[field], f"{client} has the {field} {roots[field]} instead of {expected[field]}"
         (root,) = (x509.load_pem_x509_certificate(each["RootCert"].encode()) for each in expected["Roots"] if each["Active"])
         leaf = self.fleet.call(client, "GET", "/v1/agent/connect/ca/leaf/a")
-        chain = x509.load_pem_x509_certificates(leaf["CertPEM"].encode())
-        length = next((count for count, each in enumerate(chain, 1) if _is_issued_by(each, root)), 0)
-        assert length, f"the certificate of {client} does not lead to the active root"
-        assert all(_is_issued_by(*pair) for pair in pairwise(chain[:length])), f"the chain of {client} is broken"
+        chain, trusted = x509.load_pem_x509_certificates(leaf["CertPEM"].encode()), [root]
+        for _ in chain:
+            trusted += [each for each in chain if any(_is_issued_by(each, issuer) for issuer in trusted)]
+        assert chain[0] in trusted, f"the certificate of {client} does not lead to the active root"

@@ -93,7 +93,7 @@ class Datacenters(Operators):
         self._saved: list[_Backup] = []
         self._origins: dict[str, set[str]] = {}
         """Origins that the data of each datacenter may have."""
-        self._empty: set[str] = set()
+        self.empty: set[str] = set()
         """Datacenters that were rebuilt since all were healthy."""
         self._needs_root = False
         self.rollbacks = 0
@@ -158,14 +158,14 @@ class Datacenters(Operators):
     def _delete_data(self, name: str, *, keeps_ids: bool) -> list[Fault]:
         fleet = self.fleet
         stopped = [fleet.find_part(Faults).delete_data(server, keeps_id=keeps_ids) for server in fleet.list_servers(name)]
-        self._empty.add(name)
+        self.empty.add(name)
         self._set_origins(name, {""} if name == fleet.primary else self._origins[fleet.primary])
         fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
         return stopped
 
     def _set_origins(self, name: str, origins: set[str]) -> None:
         self._origins[name] = set(origins)
-        for other in self._empty - {name} if name == self.fleet.primary else ():
+        for other in self.empty - {name} if name == self.fleet.primary else ():
             self._origins[other] |= origins
 
     @fault(1.5)
@@ -173,7 +173,7 @@ class Datacenters(Operators):
         """Follow docs/datacenters.md, but do not wait between the restarts. The former primary returns as an empty secondary."""
         fleet, former = self.fleet, self.fleet.primary
         name = rng.choice([each for each in NAMES if each != former])
-        if not fleet.replicates_tokens or name in self._empty:
+        if not fleet.replicates_tokens or name in self.empty:
             return False
         fleet.note(f"{name} becomes the primary datacenter")
         fleet.primary, self._needs_root = name, True
@@ -279,7 +279,7 @@ class Datacenters(Operators):
         """Check that no datacenter has copied from another cluster without consent."""
         for server in self.fleet.list_running():
             name = server.datacenter
-            if server.is_server and server not in self.fleet.damaged and name not in self._empty:
+            if server.is_server and server not in self.fleet.damaged and name not in self.empty:
                 response = self.fleet.request(server, "GET", "/v1/acl/policies?stale", timeout=1)
                 found = {policy["ID"] for policy in response.json()} if response.status == 200 else self._origins[name]
                 assert found & self._origins[name], f"{server} has lost the policies of {self._origins[name]}: {response}"
@@ -297,7 +297,7 @@ class Datacenters(Operators):
         if not self._origins:
             return
         self._check_bootstrap(primary)
-        if fleet.primary in self._empty:
+        if fleet.primary in self.empty:
             fleet.retry(partial(fleet.create_tokens, primary), HEALING_SECONDS)
         for name in NAMES:
             if name != fleet.primary and self._may_differ(name):
@@ -305,7 +305,7 @@ class Datacenters(Operators):
                 self.check_kept_copies()
                 consent = partial(fleet.call, fleet.list_servers(name)[0], "PUT", "/v1/operator/replication/accept-primary")
                 fleet.retry(consent, HEALING_SECONDS)
-                self._empty.add(name)
+                self.empty.add(name)
         if self._needs_root:
             body = {"Provider": "consul", "Config": {}}
             fleet.retry(partial(fleet.call, primary, "PUT", "/v1/connect/ca/configuration", body), HEALING_SECONDS)
@@ -335,4 +335,4 @@ class Datacenters(Operators):
         self._check_bootstrap(server)
         origin = self.fleet.call(server, "GET", "/v1/acl/policy/name/read")["ID"]
         self._origins = {name: {origin} for name in NAMES}
-        self._empty.clear()
+        self.empty.clear()

@@ -16,9 +16,9 @@ from tests.features.login.providers import Signer
 
 from .copies import check_copies, write
 from .datacenters import NAMES, SERVICES, Datacenters, Federation
-from .fleet import REFUSED, Fleet, Machine, Response
+from .fleet import REFUSED, ROOT_TOKEN, Fleet, Machine, Response
 from .steps import operation
-from .watchers import Watchers
+from .watchers import Watcher, Watchers
 
 Edge = tuple[str, str]
 """IDs of roles and policies, secrets of global tokens, `SECRET@DATACENTER` of local ones, and rights as `SERVICE in DATACENTER`."""
@@ -67,6 +67,8 @@ class Rights(Watchers):
         self._is_certain = True
         """Whether no write without a response can still take effect."""
         self._rollbacks = 0
+        self._after_rebuild: dict[Watcher, int] = {}
+        """Index of the result that a watcher may have missed, because its own index is from a lost cluster."""
 
     # --- Model -------------------------------------------------------------------------------------------------------
 
@@ -270,6 +272,12 @@ class Rights(Watchers):
         )
 
     # --- Checks ------------------------------------------------------------------------------------------------------
+
+    def _may_be_outdated(self, watcher: Watcher, current: Response) -> bool:
+        """An index of a lost cluster is answered only with the next change. A token that is refused gets no result."""
+        if (watcher.path.partition("dc=")[2][:3] or watcher.machine.datacenter) in self.fleet.find_part(Datacenters).empty:
+            self._after_rebuild[watcher] = current.state_index
+        return self._after_rebuild.get(watcher) == current.state_index or (current.status == 403 and watcher.token != ROOT_TOKEN)
 
     def check_converged(self) -> None:
         """Check that each token sees exactly what it may, in each datacenter."""

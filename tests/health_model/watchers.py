@@ -65,12 +65,15 @@ class Watchers(Part):
         path = rng.choice(_PATHS).format(prefix=rng.choice(self.fleet.prefixes), node=rng.choice(self.fleet.machines).name)
         self.add(rng.choice(self.fleet.machines), path, rng.choice(["", "stale&", "consistent&", "cached&"]))
 
+    def _may_be_outdated(self, watcher: Watcher, current: Response) -> bool:
+        return False
+
     def check_converged(self) -> None:
         for watcher in self._watchers:
             if watcher.machine in self.fleet.machines:
                 server = self.fleet.list_servers(watcher.machine.datacenter)[0]
                 current = self.fleet.request(server, "GET", f"/v1/{watcher.path}consistent", token=watcher.token)
-                if current.status == 403 and watcher.token != ROOT_TOKEN:
+                if self._may_be_outdated(watcher, current):
                     continue
                 assert current.status in (200, 404), f"{watcher.path}: {current}"
                 text = f"the watcher of {watcher.path}{watcher.mode} on {watcher.machine} has {watcher.last} instead of {current}"
