@@ -61,7 +61,8 @@ class EntryReplicator:
         return reply
 
     def _has_started(self) -> bool:
-        return self._store.feature(MeshState).replication_source == self._primary.name
+        # After a promotion elsewhere, the entries are still copies. `Primary` keeps them from another cluster.
+        return bool(self._store.feature(MeshState).replication_source)
 
     async def _try_start(self) -> bool:
         """Return False if this datacenter has data of its own, or if servers are too old. Raise for other obstacles."""

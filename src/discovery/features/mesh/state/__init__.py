@@ -59,7 +59,7 @@ class State(FeatureState):
 
     @property
     def replication_source(self) -> str:
-        """Datacenter from which the entries and intentions are copied. Empty: all were written in this one."""
+        """Datacenter from which the entries and intentions were first copied. Empty: all were written in this one."""
         return self._source.rows.get(_SOURCE_KEY, "")
 
     def list_entries(self, kind: str) -> QueryResult[list[ConfigEntry]]:
