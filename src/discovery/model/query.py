@@ -13,6 +13,8 @@ _JITTER_FRACTION: Final = 16
 _DEFAULT_WAIT_SECONDS: Final = 300.0
 _MAX_WAIT_SECONDS: Final = 600.0
 _MIN_WAIT_SECONDS: Final = 0.001
+RECOVERY_WAIT_NS: Final = 5 * 10**9
+"""Wait of a blocking query after an outage. The servers may have been rebuilt, and have other data at a lower index."""
 
 Topic = tuple[str, ...]
 """Part of the state that a watch can observe: a table, or an object in it, such as `("kv", key)`, `("kv-prefix", prefix)` or

@@ -25,7 +25,7 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.query import ask_leader_at_once, reduce_wait
+from discovery.model.query import RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, interrupted_by, keep_running, runtime, start_task
 from discovery.telemetry import fields
@@ -43,8 +43,6 @@ REMOTE_WAIT_NS: Final = 30 * 10**9
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _DEFAULT_WAIT_SECONDS: Final = 300.0
 _CATCH_UP_SECONDS: Final = 2.0
-_RECOVERY_WAIT_NS: Final = 5 * 10**9
-"""Duration of a refresh after an error. The servers may have been rebuilt, and have other data at a lower index."""
 
 
 class CachedReply(msgspec.Struct, frozen=True):
@@ -227,7 +225,7 @@ class ReadCache:
                 return None
             has_failed = entry.failing_since is not None
             query = msgspec.structs.replace(
-                request, min_query_index=index, max_query_time=_RECOVERY_WAIT_NS if has_failed else wait_ns
+                request, min_query_index=index, max_query_time=RECOVERY_WAIT_NS if has_failed else wait_ns
             )
             reply = await self.delegate.call(method, query)
             if not self._is_current(key, entry):

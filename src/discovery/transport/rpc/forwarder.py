@@ -32,7 +32,7 @@ from discovery.model.errors import (
     ViewInvalid,
 )
 from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
-from discovery.model.query import get_wait_seconds, is_blocking, reduce_wait
+from discovery.model.query import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import (
@@ -239,7 +239,8 @@ class Forwarder(_Sender):
     """Executes the requests of a client agent on the servers. `hold_time` is in seconds.
 
     It tries each server once without delay, and then all again with pauses until the hold time is over. If the server of a
-    blocking query fails, the query continues on the next server for the rest of its wait time.
+    blocking query fails, the query continues on the next server for the rest of its wait time. If all have failed, it waits for
+    `RECOVERY_WAIT_NS` at most.
     """
 
     def __init__(self, pool: RpcPool, servers: ServerList, rng: random.Random, *, datacenter: str, hold_time: float) -> None:
@@ -324,6 +325,8 @@ class Forwarder(_Sender):
                 if retry.pause or self._servers.first() in tried:
                     if loop.time() >= deadline:
                         raise retry.error from None
+                    if is_blocking(request):
+                        request = _limit_wait(request)
                     await asyncio.sleep(self._hold_time / 16 * self._rng.uniform(0.05, 1))
 
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
@@ -406,6 +409,10 @@ class Forwarder(_Sender):
         except _CALL_ERRORS as error:
             raise _convert_failure(error, method) from None
         raise _Retry(RequestFailed(f"the server at {address} is silent or has no leader"), pause=False)
+
+
+def _limit_wait(request: Any) -> Any:
+    return msgspec.structs.replace(request, max_query_time=min(request.max_query_time or RECOVERY_WAIT_NS, RECOVERY_WAIT_NS))
 
 
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
