@@ -87,6 +87,16 @@ def test_only_servers_of_the_cluster_are_accepted(changes: dict[str, Any], host:
         receiver.access.check_hello(hello, host)
 
 
+@pytest.mark.parametrize(("receiver", "sender", "is_greeted"), [("s1", "s2", True), ("s3", "s2", False), ("s1", "s4", False)])
+def test_leader_presents_the_cluster_id_to_a_peer_that_lacks_it(receiver: str, sender: str, is_greeted: bool) -> None:
+    cluster = started_cluster()
+    create_id(cluster)
+    server = Server(cluster[receiver], members=HOSTS)
+    with pytest.raises(PeerRefused, match="does not know the cluster id yet"):
+        server.access.check_hello(msgspec.structs.replace(old_hello(sender), cluster_id=""), HOSTS[sender])
+    assert server.greeted == [sender] * is_greeted
+
+
 def test_cluster_id_is_set_once_and_survives_membership_changes() -> None:
     cluster = started_cluster()
     create_id(cluster)

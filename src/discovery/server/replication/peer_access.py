@@ -93,6 +93,9 @@ class PeerAccess:
             return
         required = self._raft.committed_configuration.cluster_id
         if required and not hello.cluster_id:
+            if self._raft.leader_id == self._raft.server_id and self._raft.configuration.get(hello.server_id) is not None:
+                # The leader's own connection may be older than the id, and the peer gets no entries while it cannot reply.
+                self.send_hello(hello.server_id)
             raise PeerRefused(f"server {hello.server_id} does not know the cluster id yet: it learns it from the leader")
         if required and hello.cluster_id != required:
             raise PeerRefused(
