@@ -43,7 +43,9 @@ def check_copies(fleet: Federation, machine: Machine, path: str) -> None:
 
 
 def _without_own_fields(row: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in row.items() if name not in _OWN_FIELDS}
+    # Intentions of the same precedence are listed in the order of their local indexes.
+    sources = {"Sources": sorted(row["Sources"], key=lambda source: source["Name"])} if "Sources" in row else {}
+    return {name: value for name, value in row.items() if name not in _OWN_FIELDS} | sources
 
 
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -68,13 +70,13 @@ class Copies(Part):
         """Write an entry. Some depend on others, or on the protocols of services."""
         kind, (name, other), protocol = rng.choice(_KINDS), rng.sample(SERVICES, 2), rng.choice(["http", "http", "grpc", "tcp"])
         permissions = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
-        source = rng.choice([{"Action": "allow"}, {"Action": "deny"}, {"Permissions": permissions}])
+        sources: list[dict[str, object]] = [{"Action": "allow"}, {"Action": "deny"}, {"Permissions": permissions}]
         fields: dict[str, dict[str, object]] = {
             "service-defaults": {"Protocol": protocol},
             "proxy-defaults": {"Name": "global", "Config": {"protocol": protocol}},
             "service-resolver": {"Redirect": {"Service": other}},
             "service-splitter": {"Splits": [{"Weight": 50}, {"Weight": 50, "Service": other}]},
-            "service-intentions": {"Sources": [{"Name": other, **source}]},
+            "service-intentions": {"Sources": [{"Name": other, **rng.choice(sources)}]},
         }
         self._change(rng, "PUT", "config", {"Kind": kind, "Name": name, **fields[kind]}, f"config/{kind}")
 

@@ -6,7 +6,7 @@ Any server may be unreachable, but data is lost only by a minority of the server
 import json
 import math
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -24,6 +24,8 @@ NAMES: Final = ("dc1", "dc2", "dc3")
 SERVICES: Final = ("a", "b", "c")
 """Services of which each server has an instance."""
 _REPLICATION_TOKEN: Final = "00000000-0000-4000-8000-000000000004"
+_GOSSIP_ATTEMPTS: Final = 3
+"""Gossip can miss a member by chance. A keyring operation then fails, and the operator repeats it."""
 _AT_ONCE_SECONDS: Final = 0.1
 _SHORT_WAIT_SECONDS: Final = 2.5
 """Time that a silent datacenter may cost each server once: a second for a token, and 1.5 s for a failover."""
@@ -134,7 +136,8 @@ class Datacenters(Operators):
         """Disturb the links between two datacenters. Both still reach the third one."""
         links = self.fleet.back_end.links
         first, second = map(self.fleet.list_servers, rng.sample(NAMES, 2))
-        apply = rng.choice([links.cut, links.silence, partial(links.delay, seconds=rng.choice([0.05, 0.4, 2]))])
+        kinds: list[Callable[..., None]] = [links.cut, links.silence, partial(links.delay, seconds=rng.choice([0.05, 0.4, 2]))]
+        apply = rng.choice(kinds)
         for server in first:
             self.fleet.find_part(Faults).separate(server, second, apply)
 
@@ -225,7 +228,8 @@ class Datacenters(Operators):
     def rotate_gossip_key(self, rng: random.Random) -> bool:
         if self.fleet.has_had_outage:
             return False
-        assert self._rotate_key(rng.choice(self.fleet.machines)), "the rotation of the gossip key has failed"
+        machine = rng.choice(self.fleet.machines)
+        assert any(self._rotate_key(machine) for _ in range(_GOSSIP_ATTEMPTS)), "the rotation of the gossip key fails"
         return True
 
     def _rotate_key(self, machine: Machine) -> bool:
@@ -238,7 +242,7 @@ class Datacenters(Operators):
     # --- Checks ------------------------------------------------------------------------------------------------------
 
     def _use_others(self, lost: str) -> list[tuple[float, str]]:
-        """Send requests that do not need the datacenter `lost`. Return those that were not answered at once, with their seconds."""
+        """Send requests that do not need the datacenter `lost`. Return the slow ones with their seconds."""
         fleet, slow = self.fleet, []
         for name in [each for each in NAMES if each != lost]:
             (third,) = set(NAMES) - {lost, name}
@@ -326,7 +330,10 @@ class Datacenters(Operators):
     def check_converged(self) -> None:
         super().check_converged()
         first = self.fleet.machines[0]
-        for pool in self.fleet.call(first, "GET", "/v1/operator/keyring"):
+        attempts = (self.fleet.request(first, "GET", "/v1/operator/keyring", timeout=120) for _ in range(_GOSSIP_ATTEMPTS))
+        response = next((each for each in attempts if each.status == 200), None)
+        assert response, "not all members list their keys"
+        for pool in response.json():
             assert pool["PrimaryKeys"] == {first.config["encrypt"]: pool["NumNodes"]}, f"members use other keys: {pool}"
 
     def check_history(self) -> None:

@@ -21,7 +21,10 @@ class Ranges(Part):
         fleet = self.fleet
         if fleet.has_range:
             fleet.call(
-                fleet.servers[0], "POST", f"/v1/operator/range/prefix/{_PREFIX}", {"Replicas": 5 if fleet.size == 5 else 3}
+                fleet.servers[0],
+                "POST",
+                f"/v1/operator/range/prefix/{_PREFIX}",
+                {"Replicas": 5 if fleet.sizes["dc1"] == 5 else 3},
             )
             fleet.prefixes.append(_PREFIX)
             fleet.retry(self.check_converged, HEALING_SECONDS)

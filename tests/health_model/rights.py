@@ -21,7 +21,7 @@ from .steps import operation
 from .watchers import Watcher, Watchers
 
 Edge = tuple[str, str]
-"""IDs of roles and policies, secrets of global tokens, `SECRET@DATACENTER` of local ones, and rights as `SERVICE in DATACENTER`."""
+"""IDs of roles and policies, secrets of global tokens, `SECRET@DATACENTER` of local ones, and `SERVICE in DATACENTER`."""
 
 _SECRETS: Final = tuple(f"00000000-0000-4000-8000-00000000010{number}" for number in range(5))
 _OBJECT_NAMES: Final = ("x0", "x1", "x2", "x3")
@@ -67,8 +67,8 @@ class Rights(Watchers):
         self._is_certain = True
         """Whether no write without a response can still take effect."""
         self._rollbacks = 0
-        self._after_rebuild: dict[Watcher, int] = {}
-        """Index of the result that a watcher may have missed, because its own index is from a lost cluster."""
+        self._after_rebuild: dict[Watcher, tuple[Response | None, int]] = {}
+        """Response that a watcher may have from a lost cluster, and the index of the result that it may have missed."""
 
     # --- Model -------------------------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class Rights(Watchers):
             if response.status == 200:
                 source = response.json()["Datacenter"] if path.startswith("query") else datacenter
                 self._check_result(machine, secret, path, source, started, response.json())
-            elif response.status != 403:
+            elif response.status != 403 and (response.status, "stale" in path) != (404, True):
                 assert not self.fleet.is_sound(machine.datacenter, datacenter), f"{path} on {machine} with {secret}: {response}"
                 return
 
@@ -274,10 +274,17 @@ class Rights(Watchers):
     # --- Checks ------------------------------------------------------------------------------------------------------
 
     def _may_be_outdated(self, watcher: Watcher, current: Response) -> bool:
-        """An index of a lost cluster is answered only with the next change. A token that is refused gets no result."""
-        if (watcher.path.partition("dc=")[2][:3] or watcher.machine.datacenter) in self.fleet.find_part(Datacenters).empty:
-            self._after_rebuild[watcher] = current.state_index
-        return self._after_rebuild.get(watcher) == current.state_index or (current.status == 403 and watcher.token != ROOT_TOKEN)
+        """Allow that an index of a lost cluster is answered only with the next change at which the watcher is connected."""
+        last, index = self._after_rebuild.get(watcher, (None, 0))
+        is_rebuilt = (watcher.path.partition("dc=")[2][:3] or watcher.machine.datacenter) in self.fleet.find_part(
+            Datacenters
+        ).empty
+        if is_rebuilt or (last is watcher.last and self.fleet.has_had_outage):
+            last, index = self._after_rebuild[watcher] = watcher.last, current.state_index
+        # A cache also needs the token, which may be a local one of the other datacenter.
+        own = self.fleet.request(watcher.machine, "GET", "/v1/catalog/nodes", token=watcher.token)
+        is_refused = watcher.token != ROOT_TOKEN and 403 in (current.status, own.status if "cached" in watcher.mode else 0)
+        return is_refused or (last is not None and last is watcher.last and index == current.state_index)
 
     def check_converged(self) -> None:
         """Check that each token sees exactly what it may, in each datacenter."""

@@ -2,11 +2,15 @@
 
 import pytest
 
-from .history import MIN_FAULTS, MIN_OPERATIONS, count_faults, simulate
-from .planted import BUGS, plant
+from .history import FIRST_FEDERATION_SEED, MIN_FAULTS, MIN_OPERATIONS, count_faults, simulate
+from .planted import BUGS, FEDERATION_BUGS, plant
 
 
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 60))])
+def list_seeds(first: int, short: int, long: int) -> list[object]:
+    return [pytest.param(first + number, marks=[pytest.mark.long] * (number >= short)) for number in range(short + long)]
+
+
+@pytest.mark.parametrize("seed", [*list_seeds(0, 10, 50), *list_seeds(FIRST_FEDERATION_SEED, 4, 10)])
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     result = simulate(seed)
     assert not result.failure, result.describe()
@@ -16,10 +20,11 @@ def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", BUGS | FEDERATION_BUGS)
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
+    first = 0 if bug in BUGS else FIRST_FEDERATION_SEED
     with plant(bug):
-        failed = next((result for result in map(simulate, range(100)) if result.failure), None)
+        failed = next((result for result in map(simulate, range(first, first + 100)) if result.failure), None)
     assert failed, "100 seeds do not find it"
     without_bug = simulate(failed.seed, failed.steps)
     assert not without_bug.failure, without_bug.describe()
