@@ -173,7 +173,7 @@ def run_with_source(scenario: Callable[[Source], Awaitable[None]]) -> None:
     [
         (8, "second", "", "second"),
         (3, "restored", "", "restored"),
-        (7, "for new permissions", "", None),
+        (7, "first for a", "", None),
         (8, RAISED, "", None),
         (8, NoLeader(), "", None),
         (8, PermissionDenied("Permission denied"), "", "first for b"),
@@ -196,6 +196,20 @@ def test_waiting_query_gets_only_replies_for_its_permissions(
         assert any(request.token == "b" for _, request in source.delegate.calls) is (expected == "first for b")
         await asyncio.sleep(11)
         assert waiting.result() == (expected or "first for a")
+
+    run_with_source(scenario)
+
+
+def test_other_data_at_the_same_index_is_read_again_with_the_own_token() -> None:
+    """It is for other permissions of `a`, which this agent does not know yet, or from a cluster that was rebuilt."""
+
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        waiting = asyncio.create_task(source.read("b", min_query_index=7))
+        await run_ready_tasks()
+        await source.send(7, "other data")
+        assert waiting.done()
+        assert waiting.result() == "first for b"
 
     run_with_source(scenario)
 

@@ -59,13 +59,13 @@ class CachedReply(msgspec.Struct, frozen=True):
 class _Entry:
     """Cached reply. `token` is the one that it was read with.
 
-    `is_dropped`: whether requests that wait for it have to start again.
+    `is_dropped`: whether requests that wait for it have to start again. `has_wrong_index`: whether they must not wait then.
     """
 
     def __init__(self, reply: Any, token: str, now: float) -> None:
         self.reply = reply
         self.token = token
-        self.is_dropped = False
+        self.is_dropped = self.has_wrong_index = False
         self.fetched_at = now
         self.failing_since: float | None = None
         """Time of the first failed refresh, or None if the last one succeeded."""
@@ -148,6 +148,8 @@ class ReadCache:
                 # The cache has to outlast an outage of the servers.
                 async with interrupted_by(on_change):
                     await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
+            if entry.has_wrong_index:
+                return await self._get_refreshed(method, msgspec.structs.replace(request, min_query_index=0))
             if entry.is_dropped or await self._find_key(method, query) != key:
                 return None
         level = "stale" if request.allow_stale else "leader"
@@ -236,6 +238,10 @@ class ReadCache:
             # A server also replies when the permissions change, and this agent may learn of that only afterwards.
             if is_shared and reply.data_index and reply.index > max(index, self._identities.find(entry.token).changed_index):
                 return index
+            # A server of Consul keeps the index then. A rebuilt cluster can also have other data at the same index.
+            if is_shared and reply.index == index and _without_contact(reply) != _without_contact(entry.reply):
+                entry.has_wrong_index = True
+                return None
             entry.update(entry.reply if is_shared and reply.index == index else reply)
             return int(reply.index)
 
@@ -256,6 +262,10 @@ def _without_caching_options(request: Any) -> Any:
     return msgspec.structs.replace(
         request, min_query_index=0, max_query_time=0, use_cache=False, max_age=0, must_revalidate=False, stale_if_error=0
     )
+
+
+def _without_contact(reply: Any) -> Any:
+    return msgspec.structs.replace(reply, last_contact=0, known_leader=False, consistency_level="")
 
 
 def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
