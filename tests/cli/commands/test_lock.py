@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from discovery.cli.lock_guard import LOCK_DELAY_SECONDS
 from discovery.cli.locking import LOCK_FLAGS, SEMAPHORE_FLAGS
 from tests.cli.programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
@@ -244,11 +245,13 @@ def test_waiting_commands_outlast_their_agent_and_their_sessions(tmp_path: Path)
         for process in waiting:
             stack.callback(process.kill)
         until(lambda: len(agent.http("GET", "/v1/session/list")) == len(list_pairs(agent, "two")) == 4, "both commands to wait")
+        lost_at = time.monotonic()
         agent.kill()
         agent.start()
         for process in waiting:
-            out, err = process.communicate(timeout=TIMEOUT_SECONDS)
+            out, err = process.communicate(timeout=TIMEOUT_SECONDS + LOCK_DELAY_SECONDS)
             assert (process.returncode, out) == (0, "in\n"), err
+            assert time.monotonic() > lost_at + LOCK_DELAY_SECONDS, "the program of a former holder may still run"
             assert err.startswith("Still waiting for the lock after an error: ")
         assert is_clean(agent, "one")
 

@@ -15,7 +15,7 @@ from discovery.cli.client import Client, RequestError, StatusError, create_clien
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.lock_guard import TERMINATE_AFTER_SECONDS, Guard, Program, Report, read_clock
+from discovery.cli.lock_guard import LOCK_DELAY_SECONDS, TERMINATE_AFTER_SECONDS, Guard, Program, Report, read_clock
 from discovery.cli.locking import REQUEST_TIMEOUT_SECONDS, Deadline, DistributedLock, KeyLock, LockError, Semaphore, Session
 
 _PROGRAM_FAILED_EXIT_CODE: Final = 2
@@ -112,6 +112,10 @@ def _acquire(
         try:
             # A session that still exists is kept: it may hold the lock, if only the response was lost.
             if failure and not session.renew():
+                # A restore or a loss of data also ends the session of the holder, and without its lock-delay.
+                time.sleep(max(0.0, min(LOCK_DELAY_SECONDS, deadline.remaining_seconds())))
+                if deadline.remaining_seconds() <= 0:
+                    raise CommandError(_NOT_ACQUIRED)
                 session = open_session()
                 lock = _create_lock(args, client, prefix, session.id)
             if not lock.acquire(deadline):
