@@ -104,8 +104,10 @@ def create_tls_files(
     hosts = [common_name]
     if role != "cli":
         hosts += ["localhost", "127.0.0.1", *([] if folder == SHARED_CLIENT + cluster.suffix else [folder])]
-    if role == "client" and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
-        raise CommandError(f"A certificate for {folder} would let a client agent act as a server. Use its address.")
+    is_own_name = role == "server" and f".{folder}".endswith(f".{common_name}")
+    if role != "cli" and not is_own_name and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
+        agent = "a client agent act as a server" if role == "client" else "it act as a server of another datacenter"
+        raise CommandError(f"A certificate for {folder} would let {agent}. Use its address.")
     names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))
     key = create_key()
     certificate = sign_certificate(authority, create_name(common_name), names, USAGES[role], key.public_key(), days)

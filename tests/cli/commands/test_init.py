@@ -181,6 +181,23 @@ def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
     assert stat.S_IMODE(Path("cluster.json").stat().st_mode) == 0o600
 
 
+@pytest.mark.parametrize("options", [[], ["-overwrite"]])
+def test_each_datacenter_keeps_its_own_directories(options: list[str]) -> None:
+    assert INIT(["-config-dir=/one", "a"]) == 0
+    assert INIT([*options, "-dc=dc2", "-config-dir=/two", "-backup-dir=/mnt/two", "b"]) == 0
+    assert INIT(["-overwrite", "-dc=dc2", "b"]) == INIT(["-overwrite", "a"]) == INIT(["-dc=dc3", "c"]) == 0
+    for host, directory in (("a", "/one"), ("b", "/two"), ("c", "/one")):
+        text = Path(host, "server.hcl").read_text()
+        assert (f'"{directory}/tls/ca.pem"' in text, "/mnt/two" in text) == (True, host == "b")
+
+
+def test_datacenter_that_is_added_again_needs_an_odd_number_of_servers(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(["a"]) == INIT(["-dc=dc2", "b"]) == 0
+    shutil.rmtree("b")
+    assert INIT(["-dc=dc2", "c", "d"]) == 1
+    assert "Name an odd number" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -221,6 +238,7 @@ def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
         (("-client=A_=b", "a"), "not a node name"),
         (("-promote", "a"), "cluster.json is missing"),
         (("-create-tokens",), "cluster.json is missing"),
+        (("-dc=dc2", "server.dc1.consul"), "act as a server"),
         (("-days=0", "a"), "at least 1"),
     ],
 )

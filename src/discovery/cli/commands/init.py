@@ -99,6 +99,11 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
     backup_dir: str
     promoted: str = ""
     """Primary datacenter, if that is no longer the first one."""
+    directories: dict[str, tuple[str, str]] = {}
+    """`config_dir` and `backup_dir` of the later datacenters that have other ones."""
+
+    def get_directories(self, datacenter: str) -> tuple[str, str]:
+        return self.directories.get(datacenter, (self.config_dir, self.backup_dir))
 
     def get_primary(self) -> str:
         return self.promoted or self.datacenter
@@ -115,7 +120,7 @@ def _init(args: Arguments) -> None:
         return
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
-    _check_directory(cluster, list(clients), datacenters)
+    _check_directory(cluster, list(clients))
     record, authority, files = _open_cluster(cluster, former)
     settings: Files = {}
     shared, operator, prometheus = (name + cluster.suffix for name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS))
@@ -149,7 +154,7 @@ def _init(args: Arguments) -> None:
     write_new_files(new)
     for path in replaced:
         replace_file(path, settings[path])
-    if args.flag("overwrite") and former not in (None, record):
+    if (args.flag("overwrite") or cluster.datacenter not in datacenters.values()) and former not in (None, record):
         replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
     changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
     tokens = [token for token in _list_tokens(record) if token not in earlier]
@@ -224,7 +229,7 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
         raise CommandError(f"-domain={args.text('domain')} is not a DNS name in lower case")
     directories = {flag: args.text(flag).rstrip("/") for flag in ("config-dir", "backup-dir")}
     if former:
-        recorded = {"config-dir": former.config_dir, "backup-dir": former.backup_dir}
+        recorded = dict(zip(directories, former.get_directories(datacenter), strict=True))
         directories |= {flag: directory for flag, directory in recorded.items() if flag not in args.explicit}
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
@@ -297,7 +302,7 @@ def _parse_host(text: str) -> str:
     return name
 
 
-def _check_directory(cluster: Cluster, clients: Sequence[str], datacenters: Mapping[str, str]) -> None:
+def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
     """Refuse hosts that do not fit the files of earlier runs."""
     known, count = [host for host in list_hosts("server") if host not in cluster.wan_servers], len(cluster.servers)
     if not Path(RECORD_FILE).exists():
@@ -310,7 +315,7 @@ def _check_directory(cluster: Cluster, clients: Sequence[str], datacenters: Mapp
             *filter(os.path.lexists, (*cluster.servers, *clients, _OPERATOR, _PROMETHEUS)),
         ]:
             raise CommandError(f"{others[0]} exists, but {RECORD_FILE} does not. Restore that file, or use an empty directory.")
-    if count % 2 == 0 and cluster.datacenter not in datacenters.values():
+    if count % 2 == 0 and not known:
         raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Name an odd number, usually 3 or 5.")
     if missing := [host for host in known if host not in cluster.servers]:
         # A new server that does not know the others would form a cluster of its own.
@@ -329,8 +334,13 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
     if former is None:
         tokens = {name: runtime.create_uuid() for name in _TOKENS}
         record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), tokens, cluster.config_dir, cluster.backup_dir)
-    else:
+    elif former.get_directories(cluster.datacenter) == (cluster.config_dir, cluster.backup_dir):
+        record = former
+    elif cluster.datacenter == former.datacenter:
         record = msgspec.structs.replace(former, config_dir=cluster.config_dir, backup_dir=cluster.backup_dir)
+    else:
+        own = {cluster.datacenter: (cluster.config_dir, cluster.backup_dir)}
+        record = msgspec.structs.replace(former, directories=former.directories | own)
     if not cluster.primary and cluster.datacenter != record.get_primary():
         record = msgspec.structs.replace(record, promoted=cluster.datacenter)
     authority, files = open_authority(cluster.domain, may_create=former is None)
