@@ -158,8 +158,9 @@ def test_copies_survive_a_restart_and_a_restore_until_the_consent(tmp_path: Path
             assert "Permission denied" in operate(client, "accept-primary", secret).err
         assert "send this request to a secondary one" in operate(primary, "accept-primary").err
         assert operate(client, "accept-primary").code == 0
+        assert REPLACED not in operate(client, "status").out
+        until(lambda: describe_copies(secondary) == describe_copies(primary), "the new copies")
         wait_for_errors(secondary, None)
-        assert describe_copies(secondary) == describe_copies(primary)
 
 
 def test_management_token_of_the_new_primary_can_consent(tmp_path: Path) -> None:
@@ -223,6 +224,38 @@ def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: t
         for agent in (third, primary):
             agent.start()
             until(partial(succeeds, agent, "GET", "acl/policy/name/later", MANAGEMENT), f"the copy in {agent.name}")
+
+
+@pytest.mark.parametrize("rules", ["", 'acl = "read"', 'acl = "write"'], ids=["nothing", "no tokens", "no entries"])
+def test_promoted_secondary_that_lacks_copies_is_not_followed(tmp_path: Path, rules: str) -> None:
+    primary, second = create_servers(tmp_path, ACL)
+    third = Agent(tmp_path, "s3", *second.flags, "-datacenter=dc3")
+    with run_datacenters(primary, second):
+        write_denial(primary, second)
+        create(primary, "policy", Name="weak", Rules=rules)
+        secret = create(primary, "token", Policies=[{"Name": "weak"}])["SecretID"]
+        third.flags += (f'-hcl=acl {{ tokens {{ replication = "{secret}" }} }}',)
+        with started(third):
+            until(lambda: "kind=entries" in third.log() and "Permission denied" in third.log(), "the refusal")
+            wait_for_same_root(primary, second)
+            copies = describe_copies(primary)
+            primary.kill()
+            for agent in (third, second):
+                agent.kill()
+                agent.flags += ('-hcl=primary_datacenter = "dc3"', f"-retry-join-wan={third.address}")
+                agent.start()
+            wait_for_errors(second, "dc3 is another cluster or an empty one")
+            assert describe_copies(second) == copies
+
+
+def test_nothing_is_copied_from_another_secondary(tmp_path: Path) -> None:
+    primary, second = create_servers(tmp_path, ACL)
+    third = Agent(tmp_path, "s3", *second.flags, "-datacenter=dc3")
+    with run_datacenters(primary, second), started(third):
+        until(lambda: call(third, "GET", "acl/replication")[1]["ReplicatedTokenIndex"], "the copies")
+        third.kill()
+        third.flags += ('-hcl=primary_datacenter = "dc2"',)
+        wait_for_errors(third.start(), "not the primary datacenter, which is dc1")
 
 
 def test_lag_and_errors_of_each_replication_are_reported(tmp_path: Path) -> None:

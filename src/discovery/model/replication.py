@@ -10,9 +10,13 @@ MAX_LAG_SECONDS: Final = 300
 
 
 class Origin(Record, frozen=True, kw_only=True):
-    """Marks of the cluster from which a state descends. Two states with a common mark have the same origin."""
+    """Marks of the cluster from which a state descends. Two states with a common mark have the same origin.
+
+    `is_partial`: whether a secondary datacenter has not copied every kind of data from that cluster yet.
+    """
 
     marks: list[str] = always(new_list)
+    is_partial: bool = False
 
 
 class ReplicationState(Record, frozen=True, kw_only=True):

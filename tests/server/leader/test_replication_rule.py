@@ -12,6 +12,7 @@ from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings
@@ -136,7 +137,7 @@ class Datacenters:
         self._task: asyncio.Task[None] | None = None
         options = AccessOptions(enabled=True, primary_datacenter="dc1", replicate_tokens=True)
         link = SimpleNamespace(
-            name="dc1", call=self._call, add_replication=lambda copier: Replication(copier, "dc1", Metrics(), LOG)
+            name="dc1", call=self._call, add_replication=lambda copier: Replication(copier, "dc1", AsyncMock(), Metrics(), LOG)
         )
         self.replicator = acl_replication.AclReplicator(
             replica=cast(Any, self.log), store=secondary, options=options, primary=cast(Any, link), log=LOG

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
+from typing import Final
 
 from discovery.acl.permissions import ACL, OPERATOR
 from discovery.model import methods
@@ -12,7 +13,10 @@ from discovery.model.replication import Origin, ReplicationReport
 from discovery.model.requests import Empty, Request
 from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, WRITE
 from discovery.server.context import ServerContext, answer
-from discovery.server.leader.primary import list_token_marks
+from discovery.server.leader.primary import NotPrimary, list_token_marks
+
+_PARTIAL: Final = "partial-"
+"""Start of the only mark of a datacenter that was promoted without all copies. Its anonymous token may be a copy."""
 
 
 def install(server: ServerContext) -> None:
@@ -25,13 +29,17 @@ def install(server: ServerContext) -> None:
 
 async def _read_origin(server: ServerContext, _request: Request) -> Origin:
     """Return the marks of this state. The first call stores one, so that later backups have it."""
-    if not server.store.origin.get().marks and server.primary is None:
+    if server.primary is not None:
+        raise NotPrimary(server.primary.name)
+    if (stored := server.store.origin.get()).is_partial:
+        await server.propose(OriginChange(Origin(marks=[_PARTIAL + _mark_cluster(server)])))
+    elif not stored.marks:
         await server.propose(OriginChange(Origin(marks=list_token_marks(server.store) or [_mark_cluster(server)])))
-        await server.replica.finish_entry()
-    marks = sorted({*server.store.origin.get().marks, *list_token_marks(server.store)})
-    if not marks:
-        raise RequestFailed(f"{server.options.datacenter} is not a primary datacenter: set the same one on all servers")
-    return Origin(marks=marks)
+    await server.replica.finish_entry()
+    marks = server.store.origin.get().marks
+    return Origin(
+        marks=[mark for mark in marks if mark.startswith(_PARTIAL)] or sorted({*marks, *list_token_marks(server.store)})
+    )
 
 
 def _mark_cluster(server: ServerContext) -> str:

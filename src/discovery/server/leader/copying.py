@@ -33,9 +33,15 @@ class Copier(NamedTuple):
 
 
 class Replication:
-    """One replication from the datacenter `primary`. Times of day are nanoseconds since 1970, or 0."""
+    """One replication from the datacenter `primary`. Times of day are nanoseconds since 1970, or 0.
 
-    def __init__(self, copier: Copier, primary: str, metrics: Metrics, log: logging.Logger) -> None:
+    `after_round` is awaited whenever the copies have become equal to the originals.
+    """
+
+    def __init__(
+        self, copier: Copier, primary: str, after_round: Callable[[], Awaitable[None]], metrics: Metrics, log: logging.Logger
+    ) -> None:
+        self._after_round = after_round
         self._copier = copier
         self._primary = primary
         self._log = log
@@ -47,7 +53,7 @@ class Replication:
         """Pause after a round. Each change sends the whole list, so `store` sets this to get fewer rounds for a long one."""
         self.last_success = self.last_error = 0
         self.last_error_message = ""
-        self._is_failing = False
+        self.has_copied = self._is_failing = False
         self._current_at = 0.0
         self._warn_at: dict[str, float] = {}
         self._tasks: BackgroundTasks | None = None
@@ -66,10 +72,15 @@ class Replication:
             kind=self._copier.kind, lag_seconds=lag, error=self.last_error_message if self._is_failing else ""
         )
 
+    def reset(self) -> None:
+        """Forget the results of earlier rounds."""
+        self.index, self.has_copied, self._is_failing = 0, False, False
+
     async def run(self) -> None:
         """Copy each change, on the leader. Runs until it is cancelled, or raises `NoLeader`."""
         tasks = self._tasks = BackgroundTasks()
-        self.index, self._current_at, self._is_failing, self._next_copy = 0, runtime.monotonic(), False, None
+        self._current_at, self._next_copy = runtime.monotonic(), None
+        self.reset()
         try:
             await follow(self._run_round, self._copier.pacing, self._record_error, is_fatal=lambda e: isinstance(e, NoLeader))
         finally:
@@ -113,8 +124,9 @@ class Replication:
         received_at = runtime.monotonic()
         await self._copier.store(reply)
         self.index, self.last_success, self._current_at = reply.index, runtime.time_ns(), received_at
-        self._is_failing = False
+        self.has_copied, self._is_failing = True, False
         self._warn_at.clear()
+        await self._after_round()
 
     def _record_error(self, error: DiscoveryError, _seconds: float) -> None:
         self.last_error, self.last_error_message, self._is_failing = runtime.time_ns(), error.text, True

@@ -1,7 +1,8 @@
 """The primary datacenter, as each server of another one sees it. Replies of a different cluster with its name are refused.
 
 A cluster is recognized by marks in its state (`Origin`). They return with a backup, also on new servers. A secondary datacenter
-stores the marks of the primary one, and presents them as its own after a promotion. There are three kinds:
+stores the marks of the primary one. After a promotion it presents them as its own, if it has copied everything once. There are
+three kinds:
 
 - The time at which the anonymous token was created. Consul and release 0.2.0 have it too, and so do their backups.
 - Without ACLs, a hash of the id of the Raft cluster, stored when a secondary datacenter first asks.
@@ -48,6 +49,13 @@ class PrimaryReplaced(RequestFailed):
             f" backup in {primary}, which loses later changes, or run"
             ' "discovery operator replication accept-primary" here, which loses the copies'
         )
+
+
+class NotPrimary(RequestFailed):
+    """Request for the primary datacenter that has reached another one."""
+
+    def __init__(self, primary: str) -> None:
+        super().__init__(f"not the primary datacenter, which is {primary}: set the same primary_datacenter on all servers")
 
 
 class TrustDomains(Protocol):
@@ -100,7 +108,7 @@ class Primary:
 
     def add_replication(self, copier: Copier) -> Replication:
         """Return a replication that is part of the report. The caller runs it on the leader."""
-        self._replications.append(Replication(copier, self.name, self._metrics, self._log))
+        self._replications.append(Replication(copier, self.name, self._note_complete_copy, self._metrics, self._log))
         return self._replications[-1]
 
     def report(self) -> ReplicationReport:
@@ -149,8 +157,10 @@ class Primary:
             marks = await self._fetch_marks(())
             if not marks and self.trust_domains is not None:
                 marks = [_DOMAIN + await self.trust_domains.fetch()]
-            await propose(self._replica, OriginChange(Origin(marks=marks)))
+            await propose(self._replica, OriginChange(Origin(marks=marks, is_partial=True)))
             self._is_replaced = False
+            for each in self._replications:
+                each.reset()
         self._log.warning("primary datacenter accepted, its data replaces the copies", extra=fields(datacenter=self.name))
 
     def _list_known_marks(self) -> list[str]:
@@ -189,8 +199,17 @@ class Primary:
             await self._replica.finish_entry()
             # Servers of release 0.2.0 in this datacenter must not stop the replication. The next check tries again.
             with suppress(RequestFailed):
-                if self._list_known_marks() == known and not set(found) <= set(self._store.origin.get().marks):
-                    await propose(self._replica, OriginChange(Origin(marks=sorted({*known, *found}))))
+                stored = self._store.origin.get()
+                if self._list_known_marks() == known and not set(found) <= set(stored.marks):
+                    origin = Origin(marks=sorted({*known, *found}), is_partial=stored.is_partial or not stored.marks)
+                    await propose(self._replica, OriginChange(origin))
+
+    async def _note_complete_copy(self) -> None:
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            stored = self._store.origin.get()
+            if stored.is_partial and all(each.has_copied for each in self._replications if each.is_running):
+                await propose(self._replica, OriginChange(Origin(marks=stored.marks)))
 
     async def _fetch_marks(self, known: Collection[str]) -> list[str]:
         """Return the marks of the present cluster, except its trust domain. The replication token may not exist there."""

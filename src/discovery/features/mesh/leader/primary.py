@@ -9,7 +9,7 @@ from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, Request
 from discovery.server.context import ServerContext
@@ -20,13 +20,6 @@ from discovery.tasks import Pacing
 
 _WAIT_NS: Final = 60 * 10**9
 _PACING: Final = Pacing(max_retry_seconds=4.0)
-
-
-class NotPrimary(RequestFailed):
-    """Request for the primary datacenter that has reached another one."""
-
-    def __init__(self, primary: str) -> None:
-        super().__init__(f"not the primary datacenter, which is {primary}: set the same primary_datacenter on all servers")
 
 
 class PrimaryDatacenter:

@@ -14,7 +14,6 @@ from discovery.features.mesh.ca.identity import AgentIdentity, ServiceIdentity, 
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
-from discovery.features.mesh.leader.primary import NotPrimary
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
@@ -23,6 +22,7 @@ from discovery.model.redaction import HIDDEN
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
+from discovery.server.leader.primary import NotPrimary
 from discovery.transport.tls import Tls
 
 if TYPE_CHECKING:

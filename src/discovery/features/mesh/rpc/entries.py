@@ -13,7 +13,7 @@ from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.leader.primary import NotPrimary, PrimaryDatacenter
+from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -29,6 +29,7 @@ from discovery.model.service_rules import format_errors
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.server.execution.selection import Selection, filter_rows
+from discovery.server.leader.primary import NotPrimary
 from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
