@@ -158,8 +158,9 @@ async def test_recorded_messages_of_the_cluster_do_no_harm(
             await (await cluster.leader()).restart()
             await fill(await cluster.leader(), 20)
             await cluster.wait_for_replication()
+            # If the same server leads again, only a timer connects the followers.
+            await wait_until(lambda: len({each[:2] for each in recorded.values()}) == 6, "connections between all servers")
             recordings = list(recorded.values())
-            assert len({(source, target) for source, target, _ in recordings}) == 6
             for restart in (False, True):
                 for node in cluster.nodes if restart else ():
                     await node.restart()
