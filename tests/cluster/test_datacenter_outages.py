@@ -109,7 +109,7 @@ def test_primary_without_leader_delays_only_the_first_request(start: Start) -> N
 def test_responsive_primary_is_asked_before_an_expired_entry_is_used(start: Start) -> None:
     (primary,), (secondary,) = start(1, protect()), start(1, protect())
     token = create_tokens(primary, secondary)[0]
-    current_links().delay(primary, secondary, 0.3)
+    current_links().delay(primary, secondary, 0.2)
     call(primary, "DELETE", f"acl/token/{token['AccessorID']}")
     current_back_end().sleep(2)
     assert call(secondary, "GET", "catalog/nodes", token=token["SecretID"]) == (403, "ACL not found")

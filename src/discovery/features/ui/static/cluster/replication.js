@@ -21,15 +21,22 @@ export function Replication({ reports }) {
   }
   const behind = all.filter((each) => each.Error || each.LagSeconds > MAX_LAG_SECONDS);
   const current = all.filter((each) => !behind.includes(each));
-  const listKinds = (replications) => capitalize(listNames(replications.map(({ Kind }) => Kind), all.length));
+  const listKinds = (replications) =>
+    capitalize(
+      listNames(
+        replications.map(({ Kind }) => Kind),
+        all.length,
+      ),
+    );
   const describe = (error) => {
     const affected = behind.filter((each) => each.Error === error);
     return `${listKinds(affected)} are up to ${formatLag(affected)} behind ${primary}${error && `: ${error}`}.`;
   };
   const errors = [...new Set(behind.map((each) => each.Error))];
+  const describeCurrent = () => `${listKinds(current)} matched ${primary} within the last ${formatLag(current)}.`;
   return html`
     <${Fact} title="Replication">
       ${errors.map((error) => html`<${Statement} state="warning">${describe(error)}<//>`)}
-      ${current.length > 0 && html`<${Statement}>${listKinds(current)} matched ${primary} within the last ${formatLag(current)}.<//>`}
+      ${current.length > 0 && html`<${Statement}>${describeCurrent()}<//>`}
     <//>`;
 }
