@@ -198,10 +198,13 @@ class Datacenters(Operators):
         fleet, name = self.fleet, self._pick(rng)
         if not fleet.is_sound(name):
             return False
-        response = fleet.request(fleet.pick_in(rng, name), "GET", "/v1/snapshot")
-        assert response.status == 200, f"backup of {name}: {response}"
-        self._saved.append(_Backup(name, response.body, *self._origins[name]))
+        self._save(fleet.pick_in(rng, name))
         return True
+
+    def _save(self, machine: Machine) -> None:
+        response = self.fleet.request(machine, "GET", "/v1/snapshot")
+        assert response.status == 200, f"backup through {machine}: {response}"
+        self._saved.append(_Backup(machine.datacenter, response.body, *self._origins[machine.datacenter]))
 
     @fault(3)
     def restore_datacenter(self, rng: random.Random) -> bool:
@@ -343,3 +346,5 @@ class Datacenters(Operators):
         origin = self.fleet.call(server, "GET", "/v1/acl/policy/name/read")["ID"]
         self._origins = {name: {origin} for name in NAMES}
         self.empty.clear()
+        if not self._saved:
+            self._save(server)

@@ -70,6 +70,13 @@ class Rights(Watchers):
         self._after_rebuild: dict[Watcher, tuple[Response | None, int]] = {}
         """Response that a watcher may have from a lost cluster, and the index of the result that it may have missed."""
 
+    def prepare(self) -> None:
+        """Start with some rights, so that the first steps can revoke and read them."""
+        rng = random.Random(self.fleet.create_id())
+        self.fleet.disturb(*NAMES)
+        for step in [self.write_policy] * 5 + [self.write_role] * 2 + [self.write_token] * 8:
+            step(rng)
+
     # --- Model -------------------------------------------------------------------------------------------------------
 
     def _add(self, rows: Iterable[dict[str, Any]], datacenter: str) -> None:
@@ -255,7 +262,8 @@ class Rights(Watchers):
 
     @operation(14)
     def read_with_tokens(self, rng: random.Random) -> None:
-        self._choose_read(rng)()
+        for _ in range(4):
+            self._choose_read(rng)()
 
     @operation(3)
     def watch_copies(self, rng: random.Random) -> None:
@@ -310,3 +318,6 @@ class Rights(Watchers):
         self._is_certain = True
         for name in NAMES:
             self._note_revocations(name)
+        for client in [machine for machine in self.fleet.machines if not machine.is_server]:
+            for name in NAMES:
+                self._read(client, f"catalog/services?dc={name}&cached", name, self._secrets)

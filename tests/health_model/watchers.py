@@ -35,6 +35,8 @@ class Watcher:
             times.append(fleet.now())
             assert len(times) < _MAX_RESPONSES or times[-1] > times[0] + 1, f"the watcher of {path} on {self.machine} spins"
             if response.status not in (200, 404):
+                # The secret may return with another token, whose results have no higher index (docs/http-api.md).
+                index = 0 if response.status == 403 and self.token != ROOT_TOKEN else index
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
             index = 0 if response.state_index < index else response.state_index
