@@ -313,6 +313,9 @@ class Datacenters(Operators):
                 consent = partial(fleet.call, fleet.list_servers(name)[0], "PUT", "/v1/operator/replication/accept-primary")
                 fleet.retry(consent, HEALING_SECONDS)
                 self.empty.add(name)
+        if self.empty:
+            # Registrations that were refused meanwhile are repeated with the next full sync.
+            fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
         if self._needs_root:
             body = {"Provider": "consul", "Config": {}}
             fleet.retry(partial(fleet.call, primary, "PUT", "/v1/connect/ca/configuration", body), HEALING_SECONDS)
@@ -329,6 +332,12 @@ class Datacenters(Operators):
         for server in self.fleet.servers:
             alive = list_live_members(self.fleet, server, "?wan=1")
             assert alive == expected, f"{server} has the live members {alive} in the WAN pool instead of {expected}"
+
+    def _check_catalog(self, datacenter: str) -> None:
+        super()._check_catalog(datacenter)
+        for server in self.fleet.list_servers(datacenter):
+            services = self.fleet.call(server, "GET", f"/v1/catalog/node/{server.name}")["Services"]
+            assert set(SERVICES) <= set(services), f"the catalog has only the services {list(services)} of {server}"
 
     def check_converged(self) -> None:
         super().check_converged()
