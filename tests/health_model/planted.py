@@ -11,8 +11,10 @@ from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.request import read_cache
 from discovery.local import services
 from discovery.local.tag_overrides import TagOverrides
+from discovery.model.acl import TokenBatchReadRequest
 from discovery.model.errors import RequestFailed
 from discovery.model.filters import evaluation
+from discovery.model.methods import ACL_TOKEN_BATCH_READ
 from discovery.raft.core import Raft
 from discovery.server.leader.access import AccessDuty
 from discovery.server.leader.acl_replication import AclReplicator
@@ -52,8 +54,10 @@ async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> Non
 async def _write_tokens_first(replicator: AclReplicator, listed: Any) -> None:
     """Store new tokens before old ones are deleted, which fails if a secret has passed from one to another."""
     acl = replicator._store.acl
-    for stub in listed.tokens:
-        if (holder := acl.find_token(stub.secret_id)) and not holder.local and holder.accessor != stub.accessor_id:
+    new = [stub.accessor_id for stub in listed.tokens if stub.accessor_id not in acl.tokens.rows]
+    request = TokenBatchReadRequest(accessor_ids=new, **replicator._request())
+    for token in (await replicator._primary.call(ACL_TOKEN_BATCH_READ, request)).tokens or ():
+        if (holder := acl.find_token(token.secret_id)) and not holder.local and holder.accessor != token.accessor_id:
             raise RequestFailed("Provided SecretID is already in use")
     await _STORE_TOKENS(replicator, listed)
 
