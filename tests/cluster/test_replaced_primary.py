@@ -20,7 +20,6 @@ from .agents import HTTP_PORT, Agent, until
 from .test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
 from .test_mesh_datacenters import create_servers, is_allowed, read_roots, send, wait_for_same_root
 from .test_replication import ACL, WRITE, create, list_names, run_datacenters, wait_for_access
-from .virtual_agents import current_links
 
 REMOTE_TOKENS = '-hcl=acl { enable_token_replication = false token_ttl = "1s" }'
 PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
@@ -268,12 +267,12 @@ def test_lag_and_errors_of_each_replication_are_reported(tmp_path: Path) -> None
         assert "copies nothing" in operate(primary, "status").out
 
         errors = read_metrics(secondary, "errors")
-        current_links().cut([primary], [secondary])
+        primary.kill()
         wait_for_errors(secondary, "No path")
         assert min(read_metrics(secondary, "lag_seconds")) > 2
         assert all(now > before for now, before in zip(read_metrics(secondary, "errors"), errors, strict=True))
         assert len([line for line in list_findings(secondary, "warning") if "Replication from dc1" in line]) == len(kinds)
         assert operate(secondary, "status").code == 2
-        current_links().heal_all()
+        primary.start()
         wait_for_errors(secondary, None)
         assert min(read_metrics(secondary, "lag_seconds")) <= 2

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, background, until
+from .agents import Agent, background, current_back_end, until
 from .test_acl_datacenters import MANAGEMENT, call, succeeds
 from .test_mesh_datacenters import create_servers, send
 from .test_replaced_primary import REMOTE_TOKENS, started, wait_for_errors
@@ -17,7 +17,8 @@ from .virtual_agents import current_links
 def secondary(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Agent]:
     with run_datacenters(*create_servers(tmp_path, ACL, *request.param)) as (first, second):
         wait_for_errors(second, None)
-        current_links().delay([first], [second], 0.05)
+        if current_back_end().is_virtual:
+            current_links().delay([first], [second], 0.05)
         yield second
 
 
