@@ -215,6 +215,9 @@ def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: t
         wait_for_access(third, MANAGEMENT, is_granted=True)
         for agent in (second, third):
             wait_for_same_root(primary, agent)
+        # A consent that was not necessary must not make the copies count as incomplete.
+        wait_for_errors(second, None)
+        assert operate(second, "accept-primary").code == 0
         for agent in (primary, second, third):
             agent.kill()
             agent.flags += ('-hcl=primary_datacenter = "dc2"', f"-retry-join-wan={second.address}")

@@ -152,7 +152,13 @@ class Primary:
     # --- Origin ---
 
     async def accept(self) -> None:
-        """Take the present cluster as the origin of the copies, which the next rounds then replace. Only on the leader."""
+        """Take the present cluster as the origin of the copies, which the next rounds then replace. Only on the leader.
+
+        Nothing changes if it is their origin already.
+        """
+        with suppress(DiscoveryError):
+            await self._check()
+            return
         async with self._change_lock:
             marks = await self._fetch_marks(())
             if not marks and self.trust_domains is not None:
