@@ -141,10 +141,13 @@ class Source:
         self.delegate, self.identities = FakeDelegate(), FakeIdentities(a="", b="")
         self.delegate.replies[methods.HEALTH_SERVICE_NODES] = self._reply
         self.replies: asyncio.Queue[Any] = asyncio.Queue()
+        self.first: tuple[int, str] | None = None
+        """Index and node for queries that do not wait. By default, the node has the name of their token."""
         self.cache = ReadCache(self.delegate, self.identities, asyncio.get_running_loop().time, datacenter="dc1")
 
     async def _reply(self, request: Any) -> r.IndexedCheckServiceNodes:
-        index, name = await self.replies.get() if request.min_query_index else (7, f"first for {request.token}")
+        waits = request.min_query_index and request.max_query_time != 1
+        index, name = await self.replies.get() if waits else self.first or (7, f"first for {request.token}")
         if isinstance(name, Exception):
             raise name
         return r.IndexedCheckServiceNodes(index=index, nodes=list_instances(name), data_index=7 if name == RAISED else 0)
@@ -184,7 +187,7 @@ def run_with_source(scenario: Callable[[Source], Awaitable[None]]) -> None:
 def test_waiting_query_gets_only_replies_for_its_permissions(
     index: int, reply: Any, rules: str | None, expected: str | None
 ) -> None:
-    """The token `a` refreshes the reply, and then has `rules`. If the query of `b` starts again, it waits for its own refresh."""
+    """The token `a` refreshes the reply, and then has `rules`. If the query of `b` starts again, it reads its own reply."""
 
     async def scenario(source: Source) -> None:
         await source.read("a")
@@ -192,7 +195,7 @@ def test_waiting_query_gets_only_replies_for_its_permissions(
         await run_ready_tasks()
         source.identities.rules = {"b": ""} if rules is None else {"b": "", "a": rules}
         await source.send(index, reply)
-        assert waiting.done() is (expected == reply)
+        assert waiting.done() is (expected is not None)
         assert any(request.token == "b" for _, request in source.delegate.calls) is (expected == "first for b")
         await asyncio.sleep(11)
         assert waiting.result() == (expected or "first for a")
@@ -210,6 +213,20 @@ def test_other_data_at_the_same_index_is_read_again_with_the_own_token() -> None
         await source.send(7, "other data")
         assert waiting.done()
         assert waiting.result() == "first for b"
+
+    run_with_source(scenario)
+
+
+@pytest.mark.parametrize(("index", "node"), [(7, "first for a"), (7, "rebuilt"), (3, "rebuilt"), (9, "later")])
+def test_query_that_starts_again_waits_only_if_its_result_is_the_same(index: int, node: str) -> None:
+    async def scenario(source: Source) -> None:
+        await source.read("a")
+        waiting = asyncio.create_task(source.read("b", min_query_index=7, max_query_time=20 * SECOND))
+        await run_ready_tasks()
+        source.first = index, node
+        await source.send(8, PermissionDenied("Permission denied"))
+        assert waiting.done() is (node != "first for a")
+        assert await waiting == node
 
     run_with_source(scenario)
 

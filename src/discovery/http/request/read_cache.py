@@ -57,15 +57,12 @@ class CachedReply(msgspec.Struct, frozen=True):
 
 
 class _Entry:
-    """Cached reply. `token` is the one that it was read with.
-
-    `is_dropped`: whether requests that wait for it have to start again. `has_wrong_index`: whether they must not wait then.
-    """
+    """Cached reply. `token` is the one that it was read with. `is_dropped`: whether requests that wait have to start again."""
 
     def __init__(self, reply: Any, token: str, now: float) -> None:
         self.reply = reply
         self.token = token
-        self.is_dropped = self.has_wrong_index = False
+        self.is_dropped = False
         self.fetched_at = now
         self.failing_since: float | None = None
         """Time of the first failed refresh, or None if the last one succeeded."""
@@ -104,15 +101,20 @@ class ReadCache:
 
     async def get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply:
         """Return the reply with background refresh. A blocking query waits until the cached reply has a newer index."""
+        former = None
         while True:
             started = self._clock()
-            reply = await self._get_refreshed(method, request)
-            if reply is not None:
+            reply = await self._get_refreshed(method, request, former)
+            if isinstance(reply, CachedReply):
                 return reply
-            request = reduce_wait(request, self._clock() - started)
+            request, former = reduce_wait(request, self._clock() - started), reply
 
-    async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions) -> CachedReply | None:
-        """Return the reply, or None if the request has to start again because permissions have changed."""
+    async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions, former: Any) -> Any:
+        """Return a `CachedReply`. If the entry is dropped or permissions change, return the reply for which the query has waited.
+
+        The query then starts again with that as `former`, and must notice any difference: a rebuilt cluster can have other data
+        without a higher index, and so can a server of Consul after a change of permissions.
+        """
         query = msgspec.structs.replace(_without_caching_options(request), allow_stale=True, max_stale_duration=0)
         key = await self._find_key(method, query)
         entry = self._find(key)
@@ -127,8 +129,10 @@ class ReadCache:
             self._entries.touch(key)
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)
         entry.used_at = self._clock()
-        if 0 < request.min_query_index >= entry.reply.index:
-            started, first_index, age = self._clock(), entry.reply.index, None
+        if former is not None and _differs_at_same_index(entry.reply, former):
+            age = None
+        elif 0 < request.min_query_index >= entry.reply.index:
+            started, first, age = self._clock(), former or entry.reply, None
             is_behind = False
             on_change = partial(self._identities.on_change, request.token)
             async with interrupted_by(on_change):
@@ -138,7 +142,7 @@ class ReadCache:
                 rest = msgspec.structs.replace(
                     query, min_query_index=request.min_query_index, max_query_time=request.max_query_time
                 )
-                has_changed = entry.reply.index != first_index
+                has_changed = entry.reply.index != first.index
                 rest = ask_leader_at_once(rest) if has_changed else reduce_wait(rest, self._clock() - started)
                 try:
                     return CachedReply(await self.delegate.call(method, rest), None)
@@ -148,10 +152,8 @@ class ReadCache:
                 # The cache has to outlast an outage of the servers.
                 async with interrupted_by(on_change):
                     await _wait_for_index(entry, reduce_wait(request, self._clock() - started), None)
-            if entry.has_wrong_index:
-                return await self._get_refreshed(method, msgspec.structs.replace(request, min_query_index=0))
             if entry.is_dropped or await self._find_key(method, query) != key:
-                return None
+                return first
         level = "stale" if request.allow_stale else "leader"
         return CachedReply(msgspec.structs.replace(entry.reply, consistency_level=level), age)
 
@@ -239,8 +241,7 @@ class ReadCache:
             if is_shared and reply.data_index and reply.index > max(index, self._identities.find(entry.token).changed_index):
                 return index
             # A server of Consul keeps the index then. A rebuilt cluster can also have other data at the same index.
-            if is_shared and reply.index == index and _without_contact(reply) != _without_contact(entry.reply):
-                entry.has_wrong_index = True
+            if is_shared and _differs_at_same_index(reply, entry.reply):
                 return None
             entry.update(entry.reply if is_shared and reply.index == index else reply)
             return int(reply.index)
@@ -264,8 +265,9 @@ def _without_caching_options(request: Any) -> Any:
     )
 
 
-def _without_contact(reply: Any) -> Any:
-    return msgspec.structs.replace(reply, last_contact=0, known_leader=False, consistency_level="")
+def _differs_at_same_index(reply: Any, other: Any) -> bool:
+    contact = {name: getattr(other, name) for name in ("last_contact", "known_leader", "consistency_level")}
+    return bool(reply.index == other.index and msgspec.structs.replace(reply, **contact) != other)
 
 
 def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
