@@ -174,6 +174,8 @@ class Rights(Watchers):
             self._change(machine, "DELETE", "token", old["AccessorID"])
             old = None
         links = {"Policies": self._pick_links(rng, machine, "policy"), "Roles": self._pick_links(rng, machine, "role")}
+        for watcher in self._watchers:
+            watcher.has_new_token |= old is None and watcher.token == secret
         is_local = old["Local"] if old else rng.random() < 0.2 and self._has_local_tokens(machine)
         self._change(machine, "PUT", "token", old["AccessorID"] if old else "", {"SecretID": secret, "Local": is_local, **links})
 

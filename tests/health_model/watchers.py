@@ -25,6 +25,8 @@ class Watcher:
     def __init__(self, fleet: Fleet, machine: Machine, path: str, mode: str, report: Callable[[Any], object], token: str) -> None:
         self.machine, self.path, self.mode, self.token = machine, path, mode, token
         self.last: Response | None = None
+        self.has_new_token = False
+        """Whether another token may have got its secret. The results of that one have no higher index (docs/http-api.md)."""
         fleet.spawn(self._run(fleet, report))
 
     async def _run(self, fleet: Fleet, report: Callable[[Any], object]) -> None:
@@ -35,9 +37,8 @@ class Watcher:
             times.append(fleet.now())
             assert len(times) < _MAX_RESPONSES or times[-1] > times[0] + 1, f"the watcher of {path} on {self.machine} spins"
             if response.status not in (200, 404):
-                # The secret may return with another token, whose results have no higher index (docs/http-api.md).
-                index = 0 if response.status == 403 and self.token != ROOT_TOKEN else index
                 await asyncio.sleep(_RETRY_SECONDS)
+                index = 0 if self.has_new_token or (response.status == 403 and self.token != ROOT_TOKEN) else index
                 continue
             index = 0 if response.state_index < index else response.state_index
             if self.last is None or self.last.body != response.body:
