@@ -7,8 +7,10 @@ import pytest
 from xdist.scheduler import LoadFileScheduling
 
 _BROWSER_TESTS: Final = "tests/features/ui/"
+_FLEET_TESTS: Final = "tests/health_model/test_fleets.py"
 _FIRST: Final = (
     _BROWSER_TESTS,
+    _FLEET_TESTS,
     "tests/release/test_release.py",
     "tests/docs/",
     "tests/features/etcd/kubernetes/",
@@ -25,6 +27,9 @@ _FIRST: Final = (
 
 class _Scheduling(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
+        # Each of these takes up to minutes, and they share nothing.
+        if nodeid.startswith(_FLEET_TESTS):
+            return nodeid
         # Each process that gets one of these files starts a browser, and agents with the example data.
         return _BROWSER_TESTS if nodeid.startswith(_BROWSER_TESTS) else super()._split_scope(nodeid)
 
