@@ -213,8 +213,10 @@ def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: t
     third = Agent(tmp_path, "s3", *second.flags, "-datacenter=dc3")
     with run_datacenters(primary, second), started(third):
         wait_for_access(third, MANAGEMENT, is_granted=True)
+        send(primary, "PUT", "config", {"Kind": "service-defaults", "Name": "db"})
         for agent in (second, third):
             wait_for_same_root(primary, agent)
+            until(partial(succeeds, agent, "GET", "config/service-defaults/db", MANAGEMENT), "the copy of the entry")
         # A consent that was not necessary must not make the copies count as incomplete.
         wait_for_errors(second, None)
         assert operate(second, "accept-primary").code == 0
@@ -223,9 +225,11 @@ def test_promoted_secondary_is_followed_without_consent(tmp_path: Path, flags: t
             agent.flags += ('-hcl=primary_datacenter = "dc2"', f"-retry-join-wan={second.address}")
         wait_for_access(second.start(), MANAGEMENT, is_granted=True)
         create(second, "policy", Name="later")
+        send(second, "DELETE", "config/service-defaults/db")
         for agent in (third, primary):
             agent.start()
             until(partial(succeeds, agent, "GET", "acl/policy/name/later", MANAGEMENT), f"the copy in {agent.name}")
+        until(lambda: call(third, "GET", "config/service-defaults/db")[0] == 404, "the deletion of the copied entry")
 
 
 @pytest.mark.parametrize("rules", ["", 'acl = "read"', 'acl = "write"'], ids=["nothing", "no tokens", "no entries"])
