@@ -161,6 +161,8 @@ class Datacenters(Operators):
     def _delete_data(self, name: str, *, keeps_ids: bool) -> list[Fault]:
         fleet = self.fleet
         stopped = [fleet.find_part(Faults).delete_data(server, keeps_id=keeps_ids) for server in fleet.list_servers(name)]
+        # A server with damaged files cannot know that they were empty, and would keep the others from founding a cluster.
+        fleet.damaged.update(fleet.list_servers(name))
         self.empty.add(name)
         self._set_origins(name, {""} if name == fleet.primary else self._origins[fleet.primary])
         fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
