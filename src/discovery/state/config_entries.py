@@ -158,7 +158,7 @@ class ConfigEntries:
 
     def get_stored(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
         entry = self._find(kind, name)
-        return self._topics.read(entry and _hide_private_key(entry), entry_topic(kind, fold(name)))
+        return self._topics.read(entry and hide_private_key(entry), entry_topic(kind, fold(name)))
 
     def chain(self, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> QueryResult[Chain]:
         """Return the discovery chain of a service for clients in `datacenter`."""
@@ -167,7 +167,7 @@ class ConfigEntries:
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""
         found = [
-            _hide_private_key(entry)
+            hide_private_key(entry)
             for key, entry in sorted(self.table.rows.items(), key=lambda row: row[0])
             if kind in ("", key[0])
         ]
@@ -187,7 +187,7 @@ class ConfigEntries:
             self.table.load({(entry["Kind"], fold(entry["Name"])): entry})
 
 
-def _hide_private_key(entry: ConfigEntry) -> ConfigEntry:
+def hide_private_key(entry: ConfigEntry) -> ConfigEntry:
     if entry["Kind"] != "inline-certificate":
         return entry
     shown = {name: remove_private_keys(value) if isinstance(value, str) else value for name, value in entry.items()}

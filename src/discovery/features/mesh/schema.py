@@ -184,6 +184,8 @@ class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
 
     entries: list[dict[str, Any]] = always(new_list)
     intentions: list[Intention] = always(new_list)
+    is_from_consul: bool = False
+    """Set by the RPC client, never sent: the entries are Consul's, and `intentions` has only those that are in no entry."""
 
 
 class ConfigEntryLocation(Record, frozen=True, kw_only=True):

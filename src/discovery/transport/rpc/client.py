@@ -14,7 +14,7 @@ from typing import Any, Final, Generic
 
 import msgspec
 
-from discovery.model.errors import is_client_status
+from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import Method, Reply, Request
 from discovery.tasks import start_task
 from discovery.telemetry import fields
@@ -160,6 +160,8 @@ class RpcPool:
             return await asyncio.to_thread(consul_forms.to_record, reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
+        except RequestFailed as error:
+            raise RpcError(error.text, error.status) from None
 
     def disconnect(self, address: str) -> None:
         """Close the connection to a server that has failed, so that its calls fail at once."""

@@ -1,30 +1,87 @@
 """Calls to Consul's servers, for the methods whose bodies differ from ours (`wire.consul_forms`).
 
-Each function takes our request as a document, and returns our reply as a document.
+Each function takes our request as a document, and returns our reply as a document. It raises `RequestFailed` for what the
+server would not execute correctly.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.requests import QueryMeta
+from discovery.model.service_rules import format_errors
+from discovery.tasks import start_task
 from discovery.wire import consul_forms as forms
-from discovery.wire import go_msgpack
+from discovery.wire import consul_intentions, go_msgpack
 from discovery.wire.consul_forms import Document
 
+T = TypeVar("T")
 Send: TypeAlias = Callable[[str, object], Awaitable[bytes | memoryview]]
 """Function that calls a method on the server, and returns the encoded reply."""
 
 _DEFAULT_WAIT_NANOSECONDS: Final = 300 * 10**9
 _MAX_WAIT_NANOSECONDS: Final = 600 * 10**9
+_NO_MESH: Final = "Connect must be enabled"
+_UNKNOWN_KIND: Final = "invalid config entry kind"
+_UNNAMED_SERVICE: Final = "~"
+"""Name that no rule is expected to have, so that only a rule for all services gives access to it."""
+_REPLICATION_RULES: Final = 'service_prefix "" { policy = "read" intentions = "read" }'
 
 
 async def _call(name: str, send: Send, request: Document) -> Document:
     return await asyncio.to_thread(forms.read_document, await send(name, forms.to_go(request)))
 
 
+async def _attempt(call: Awaitable[T], *refusals: str) -> T | None:
+    """Return the result of a call, or None if the server's error contains one of these texts."""
+    try:
+        return await call
+    except Exception as error:
+        if any(text in str(error) for text in refusals):
+            return None
+        raise
+
+
+async def _require_known_fields(send: Send, request: Document, entry: Document) -> None:
+    """Refuse intentions with a field that the server would drop."""
+    query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
+    for field, kind in consul_intentions.find_newer_fields(entry).items():
+        if await _attempt(send("ConfigEntry.List", {**query, "Kind": kind}), _UNKNOWN_KIND) is None:
+            raise InvalidRequest(f"Consul's servers may ignore {field} in intentions: remove it, or migrate these servers first")
+
+
 async def _apply_intention(send: Send, request: Document) -> str:
-    return go_msgpack.decode(await send("Intention.Apply", forms.to_go(request)), str)
+    intention, operation = request["Intention"] or {}, request["Op"]
+    if consul_intentions.has_remote_source(intention) or (intention.get("Permissions") and operation in ("create", "update")):
+        raise InvalidRequest(format_errors(["Write Permissions and remote sources in a service-intentions entry."]))
+    await _require_known_fields(send, request, intention)
+    call = send("Intention.Apply", forms.to_go(request))
+    if operation == "upsert" or (operation == "delete" and intention.get("DestinationName") and not intention["ID"]):
+        reply = await _attempt(call, "Invalid Intention operation", "Intention lookup failed", "non-existent intention")
+        if reply is None:
+            await _apply_by_id(send, request)
+        return ""
+    return go_msgpack.decode(await call, str)
+
+
+async def _apply_by_id(send: Send, request: Document) -> None:
+    """Write or delete the intention between two services on Consul 1.8, which selects intentions only by their ID."""
+    intention, is_deletion = request["Intention"], request["Op"] == "delete"
+    if intention.get("Permissions"):
+        raise InvalidRequest("Consul 1.8 has no intentions with Permissions: use Action, or migrate its servers first")
+    destination = {"Namespace": intention["DestinationNS"] or "default", "Name": intention["DestinationName"]}
+    query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
+    # Unlike the list, this fails if the token may not see the intention.
+    reply = await _call("Intention.Match", send, {**query, "Match": {"Type": "destination", "Entries": [destination]}})
+    fields = ("SourceNS", "SourceName", "DestinationNS", "DestinationName")
+    wanted = [intention[field] or "default" for field in fields]
+    found = next((each["ID"] for each in reply["Matches"][0] or () if [each.get(field) for field in fields] == wanted), "")
+    if found or not is_deletion:
+        operation = "delete" if is_deletion else "update" if found else "create"
+        await send("Intention.Apply", forms.to_go({**request, "Op": operation, "Intention": {**intention, "ID": found}}))
 
 
 async def _apply_entry(send: Send, request: Document) -> bool:
@@ -33,6 +90,8 @@ async def _apply_entry(send: Send, request: Document) -> bool:
     entry = {**(request["Entry"] or {}), "Kind": kind, "Name": name, "ModifyIndex": request["Cas"]}
     blob = forms.encode_blob(kind, {**common, "Op": operation, "Entry": forms.entry_to_go(entry)})
     if not operation.startswith("delete"):
+        if kind == SERVICE_INTENTIONS:
+            await _require_known_fields(send, request, entry)
         return go_msgpack.decode(await send("ConfigEntry.Apply", blob), bool)
     if operation == "delete-cas":
         # Servers before 1.11 ignore the index, and would delete an entry that has changed.
@@ -44,11 +103,12 @@ async def _apply_entry(send: Send, request: Document) -> bool:
 
 async def _get_entry(send: Send, request: Document) -> Document:
     values = forms.open_blob(await send("ConfigEntry.Get", request))
-    entries = []
-    if kind := go_msgpack.decode(next(values), str):
-        data = next(values)
-        entries.append(forms.entry_from_go(kind, go_msgpack.unpack(data) if forms.is_blob(data) else forms.read_document(data)))
+    entries = [_read_entry(kind, next(values))] if (kind := go_msgpack.decode(next(values), str)) else []
     return {**forms.read_document(next(values)), "Entries": entries}
+
+
+def _read_entry(kind: str, data: bytes) -> Document:
+    return forms.entry_from_go(kind, go_msgpack.unpack(data) if forms.is_blob(data) else forms.read_document(data))
 
 
 async def _list_entries(send: Send, request: Document) -> Document:
@@ -91,9 +151,82 @@ async def _read_usage(send: Send, request: Document) -> Document:
     return {**reply, "Usage": usage.get(request["Datacenter"])}
 
 
+# --- Replication from a primary datacenter ---
+
+
+async def _read_mesh_configuration(send: Send, request: Document) -> Document:
+    """Return all entries, and the intentions of a server that has a table for them."""
+    query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
+    await _require_full_view(send, query)
+    waited = request["MinQueryIndex"]
+    changed = await _wait_for_change(send, request) if waited else 0
+    # In this order, because an upgrade of Consul moves the intentions into the entries.
+    intentions = await _attempt(_call("Intention.List", send, query), _NO_MESH)
+    entries = await asyncio.to_thread(_read_all_entries, await _request_entries(send, query))
+    await _require_full_view(send, query, entries)
+    if intentions is None or intentions.get("DataOrigin") == consul_intentions.ENTRY_ORIGIN:
+        return {**entries, "IsFromConsul": True}
+    return {
+        # A higher index of the entries could hide a change of the intentions between the two reads.
+        "Index": max(changed, intentions.get("Index", 1), min(waited, entries.get("Index", 1))),
+        "Entries": [entry for entry in entries["Entries"] if entry["Kind"] != SERVICE_INTENTIONS],
+        "Intentions": intentions.get("Intentions", []),
+        "IsFromConsul": True,
+    }
+
+
+async def _wait_for_change(send: Send, request: Document) -> int:
+    """Wait for a change of the entries or the intentions, and return the index of the first reply."""
+    # The slower query runs until its wait time ends, because Consul logs an error for each call that is cancelled.
+    entries = start_task(_request_entries(send, request), expected=(Exception,))
+    intentions = start_task(_attempt(send("Intention.List", request), _NO_MESH), expected=(Exception,))
+    await asyncio.wait([entries, intentions], return_when=asyncio.FIRST_COMPLETED)
+    if intentions.done() and (body := intentions.result()) is not None:
+        return (await asyncio.to_thread(go_msgpack.decode, body, QueryMeta)).index
+    return int((await asyncio.to_thread(_read_all_entries, await asyncio.shield(entries))).get("Index", 0))
+
+
+async def _request_entries(send: Send, request: Document) -> bytes | memoryview:
+    return await send("ConfigEntry.ListAll", {**request, "Kinds": consul_intentions.KINDS})
+
+
+def _read_all_entries(body: bytes | memoryview) -> Document:
+    values = forms.open_blob(body)
+    count = go_msgpack.decode(next(values), int)
+    entries = [_read_entry(go_msgpack.decode(next(values), str), next(values)) for _ in range(count)]
+    return {**forms.read_document(next(values)), "Entries": entries}
+
+
+async def _require_full_view(send: Send, query: Document, *replies: Document) -> None:
+    """Refuse a token for which Consul shortens the lists. Their copy would delete intentions that deny.
+
+    Only releases since 1.11 mark such a reply, so the token must also have access to an arbitrary service.
+    """
+    match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": _UNNAMED_SERVICE}]}
+
+    async def read_service() -> bool:
+        await send("ConfigEntry.Get", {**query, "Kind": "service-defaults", "Name": _UNNAMED_SERVICE})
+        await _attempt(send("Intention.Match", {**query, "Match": match}), _NO_MESH)
+        return True
+
+    if any(reply.get("ResultsFilteredByACLs") for reply in replies) or not await _attempt(read_service(), "Permission denied"):
+        raise RequestFailed(
+            f"Permission denied: Consul hides entries or intentions from the replication token: give it {_REPLICATION_RULES}"
+            ' and operator = "write"'
+        )
+
+
+async def _refuse(name: str, _send: Send, _request: Document) -> NoReturn:
+    """Raise the error that Consul would return, and log each time."""
+    raise RequestFailed(f"rpc: can't find method {name}")
+
+
+# --- Kinds that a server lacks ---
+
+
 def is_unknown_kind(method: str, error_text: str) -> bool:
     """Return whether a read has failed because the server's release lacks the kind of entry, such as `mesh` in 1.8."""
-    return method in ("ConfigEntry.Get", "ConfigEntry.List") and "invalid config entry kind" in error_text
+    return method in ("ConfigEntry.Get", "ConfigEntry.List") and _UNKNOWN_KIND in error_text
 
 
 async def read_unknown_kind(request: Document) -> Document:
@@ -114,5 +247,7 @@ CALLS: Final[dict[str, Callable[[Send, Document], Awaitable[Any]]]] = {
     "Operator.AutopilotSetConfiguration": _set_autopilot,
     "Operator.AutopilotState": _read_autopilot_state,
     "Internal.Usage": _read_usage,
+    "Internal.MeshConfiguration": _read_mesh_configuration,
+    "Internal.Origin": partial(_refuse, "Internal.Origin"),
 }
 """Function for each of our methods that Consul's servers need in another form."""

@@ -16,6 +16,7 @@ from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
+from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 from .entry_changes import LOCAL_KIND, describe_intention, find_local_only, find_lost_intentions, plan_changes
@@ -114,7 +115,11 @@ class EntryReplicator:
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
         self._replica.hooks.require_capability(ENTRY_REPLICATION)
-        return await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))
+        remote = await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))
+        if remote.is_from_consul:
+            module = await load_module("discovery.features.mesh.entries.from_consul")
+            remote = await asyncio.to_thread(module.convert_configuration, remote)
+        return remote
 
     async def _read_local(self) -> MeshConfiguration:
         await self._replica.finish_entry()

@@ -1,0 +1,82 @@
+"""Intentions for releases of Consul that cannot express all of ours.
+
+Consul drops the fields that it does not know. An intention without its conditions would allow more, and one without its peer
+would apply to a local service. So it is replaced by a denial, left out, or refused. The functions work on documents.
+
+Source: Consul's documentation of `service-intentions`, and the replication between its datacenters.
+"""
+
+import hashlib
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from .consul_forms import Document
+
+KINDS_OF_1_8: Final = (
+    "service-defaults", "proxy-defaults", "service-router", "service-splitter", "service-resolver", "ingress-gateway",
+    "terminating-gateway",
+)  # fmt: skip
+KINDS: Final = (
+    *KINDS_OF_1_8, "service-intentions", "mesh", "exported-services", "sameness-group", "control-plane-request-limit",
+    "rate-limit", "api-gateway", "http-route", "tcp-route", "inline-certificate", "file-system-certificate", "jwt-provider",
+)  # fmt: skip
+"""Kinds of configuration entries that our servers store."""
+
+ENTRY_ORIGIN: Final = "config"
+"""`DataOrigin` in the reply to `Intention.List` of a server whose intentions are configuration entries."""
+
+_KIND_OF_FIELD: Final = {
+    "Peer": "api-gateway",
+    "SamenessGroup": "sameness-group",
+    "JWT": "jwt-provider",
+    "Contains": "rate-limit",
+    "IgnoreCase": "rate-limit",
+}
+"""Newer fields of `service-intentions`. Each release that knows the kind of entry also knows the field."""
+_REMOTE_FIELDS: Final = frozenset({"Peer", "SamenessGroup"})
+_DERIVED_ID_PREFIX: Final = "00000000-"
+
+
+def find_newer_fields(value: object) -> dict[str, str]:
+    """Return the newer fields that a `service-intentions` entry or a part of it sets, each with the kind that shows support."""
+    if isinstance(value, list):
+        return {field: kind for item in value for field, kind in find_newer_fields(item).items()}
+    if not isinstance(value, dict):
+        return {}
+    own = {field: kind for field, kind in _KIND_OF_FIELD.items() if value.get(field)}
+    return own | find_newer_fields([item for name, item in value.items() if name not in ("Meta", "LegacyMeta")])
+
+
+def restrict_entry(entry: Document, kinds: Collection[str]) -> Document | None:
+    """Return a `service-intentions` entry for a release that knows these kinds, or None if no source remains."""
+    sources = []
+    for source in entry["Sources"]:
+        unknown = {field for field, kind in find_newer_fields([source, {"JWT": entry.get("JWT")}]).items() if kind not in kinds}
+        if not unknown & _REMOTE_FIELDS:
+            sources.append({**source, "Action": "deny", "Permissions": None} if unknown else source)
+    return {**entry, "Sources": sources} if sources else None
+
+
+def has_remote_source(intention: Document) -> bool:
+    return bool(intention.get("SourcePeer") or intention.get("SourceSamenessGroup"))
+
+
+def to_legacy_intention(intention: Document, *, requires_jwt: bool) -> Document:
+    """Return an intention as Consul 1.8 stores it: with an ID, without conditions, and with a hash that shows each change."""
+    legacy = {**intention, "ID": intention["ID"] or derive_id(intention), "Hash": b""}
+    if legacy.pop("Permissions", None) or requires_jwt:
+        legacy["Action"] = "deny"
+    content = msgspec.msgpack.encode({**legacy, "CreateIndex": 0, "ModifyIndex": 0}, order="deterministic")
+    return {**legacy, "Hash": hashlib.sha256(content).digest()}
+
+
+def derive_id(intention: Document) -> str:
+    """Return the ID by which Consul 1.8 knows an intention that has none."""
+    digest = hashlib.sha256(msgspec.msgpack.encode([intention["SourceName"], intention["DestinationName"]])).hexdigest()
+    return f"{_DERIVED_ID_PREFIX}{digest[:4]}-{digest[4:8]}-{digest[8:12]}-{digest[12:24]}"
+
+
+def may_be_derived(intention_id: object) -> bool:
+    return isinstance(intention_id, str) and intention_id.startswith(_DERIVED_ID_PREFIX)
