@@ -25,7 +25,13 @@ from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG
+from discovery.model.server_members import (
+    CAPABILITIES_TAG,
+    CONNECT_CA_TAG,
+    ENTRY_INTENTIONS_TAG,
+    EXTERNAL_CHECKS_TAG,
+    RELEASE_TAG,
+)
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -84,6 +90,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.derived.advertise_server_port or options.ports.server), CONNECT_CA_TAG: "1"}
+    tags[ENTRY_INTENTIONS_TAG] = "1"
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):

@@ -16,6 +16,9 @@ STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED:
 CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
 
+ENTRY_INTENTIONS_TAG: Final = "ft_si"
+"""Gossip tag of servers that offer intentions as configuration entries. Consul's secondary datacenters copy them only then."""
+
 RELEASE_TAG: Final = "release"
 CAPABILITIES_TAG: Final = "features"
 """Gossip tags with an agent's release and the names of its capabilities. Consul has no such tags."""

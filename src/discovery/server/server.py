@@ -410,7 +410,11 @@ class Server:
         batches = BatchServer(self._schema.methods, self._group.execute, self._group.execute_batch)
         options = self._options
         translations = create_translations(
-            self._schema.methods, datacenter=options.datacenter, access=options.access, node_name=options.node_name
+            self._schema.methods,
+            datacenter=options.datacenter,
+            access=options.access,
+            node_name=options.node_name,
+            has_tag_on_all_servers=self._datacenters.has_tag_on_all_servers,
         )
         subscriptions = RpcSubscriptions(self.publisher, self.replica, self._admit_subscription)
         rpc = self._rpc = RpcServer(

@@ -16,19 +16,17 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, NotFound
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.requests import Empty, QueryMeta
+from discovery.model.server_members import ENTRY_INTENTIONS_TAG
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.backlog import caller_backlog
 from discovery.transport.rpc.server import Dispatch, Translation
-from discovery.wire import bounded_decode, go_msgpack
+from discovery.wire import bounded_decode, consul_intentions, go_msgpack
 from discovery.wire import consul_forms as forms
 from discovery.wire.consul_forms import Document
 
-_KINDS_OF_1_8: Final = (
-    "service-defaults", "proxy-defaults", "service-router", "service-splitter", "service-resolver", "ingress-gateway",
-    "terminating-gateway",
-)  # fmt: skip
 _NO_FILTER: Final[Document] = {"Filter": ""}
 """For methods that ignore the filter in Consul, but are translated to one that applies it."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
@@ -130,13 +128,14 @@ class _ListAllRequest(msgspec.Struct, rename="pascal"):
 async def _list_all_entries(call: _Call) -> bytes:
     """Return the entries of the requested kinds. Consul 1.8 names none, and fails on those that it does not know."""
     request = await call.read(_ListAllRequest) | _NO_FILTER
-    kinds = set(request.get("Kinds") or _KINDS_OF_1_8)
+    kinds = set(request.get("Kinds") or consul_intentions.KINDS_OF_1_8)
     reply = await call.execute("ConfigEntry.List", {**request, "Kind": ""})
     entries = [entry for entry in reply.pop("Entries") if entry["Kind"] in kinds - {"service-intentions"}]
     if "service-intentions" in kinds:
         # Only the list of this kind contains the intentions that have an ID.
         query = {**request, "Kind": "service-intentions", "MinQueryIndex": 0}
-        entries += (await call.execute("ConfigEntry.List", query))["Entries"]
+        found = (await call.execute("ConfigEntry.List", query))["Entries"]
+        entries += await asyncio.to_thread(list, filter(None, (consul_intentions.restrict_entry(each, kinds) for each in found)))
     return forms.encode_blob(len(entries), *(part for each in entries for part in (each["Kind"], forms.entry_to_go(each))), reply)
 
 
@@ -180,6 +179,73 @@ async def _get_chain(call: _Call) -> Any:
 # --- Intentions ---
 
 
+async def _list_intentions(has_tag_on_all_servers: Callable[[str], bool], call: _Call) -> Document:
+    """Return the intentions in the form of the caller.
+
+    Since 1.9, a new secondary datacenter copies them as entries, after it has found the table of 1.8 (`Legacy`) empty at an
+    index that its entries have reached. Requests without that field come from callers that store or show this table.
+    """
+    request = await call.read()
+    if request.get("Legacy"):
+        return {**await call.execute("Intention.List", {**request, "MinQueryIndex": 0}), "Intentions": [], "Index": 1}
+    has_entries = b"\xa6Legacy" in call.body
+    reply: Document = await (call.execute("Intention.List", request) if has_entries else _list_legacy_intentions(call, request))
+    # A secondary datacenter that gets this field stops copying the table, and waits for the tags in a loop without a pause.
+    return {**reply, "DataOrigin": consul_intentions.ENTRY_ORIGIN} if has_tag_on_all_servers(ENTRY_INTENTIONS_TAG) else reply
+
+
+async def _list_legacy_intentions(call: _Call, request: Document) -> Document:
+    known_index = 0
+    while True:
+        reply = await call.execute("Intention.List", request)
+        request = {**request, "MinQueryIndex": 0}
+        entries = await call.execute("ConfigEntry.List", {**request, "Kind": "service-intentions"} | _NO_FILTER)
+        # Otherwise an intention may be older than its entry, and lack the JWT requirement that it had.
+        if entries["Index"] <= max(reply["Index"], known_index):
+            break
+        known_index = entries["Index"]
+    guarded = {fold(entry["Name"]) for entry in entries["Entries"] if entry.get("JWT")}
+    intentions = (
+        consul_intentions.to_legacy_intention(each, requires_jwt=fold(each["DestinationName"]) in guarded)
+        for each in reply["Intentions"]
+        if not consul_intentions.has_remote_source(each)
+    )
+    return {**reply, "Intentions": await asyncio.to_thread(list, intentions)}
+
+
+async def _find_by_derived_id(call: _Call, request: Document, intention_id: object) -> Document | None:
+    """Return the intention without an ID that Consul 1.8 knows by this one, or None."""
+    if consul_intentions.may_be_derived(intention_id):
+        query = {name: request.get(name, "") for name in ("Datacenter", "Token")}
+        rows: list[Document] = (await call.execute("Intention.List", query))["Intentions"]
+        for row in rows:
+            if (
+                not row["ID"]
+                and not consul_intentions.has_remote_source(row)
+                and consul_intentions.derive_id(row) == intention_id
+            ):
+                return row
+    return None
+
+
+class _IntentionChange(msgspec.Struct, rename="pascal"):
+    intention: dict[str, Any] | None = None
+
+
+async def _apply_intention(call: _Call) -> Any:
+    request = await call.read(_IntentionChange)
+    given, operation = request.get("Intention", {}), request.get("Op")
+    present = await _find_by_derived_id(call, request, given.get("ID")) if operation in ("update", "delete") else None
+    if present is None:
+        return await call.execute("Intention.Apply", request)
+    names = {name: present[name] for name in ("SourceName", "DestinationName")}
+    if operation == "update" and (present.get("Permissions") or any(given.get(name) != names[name] for name in names)):
+        raise InvalidRequest("this change needs the service-intentions entry: write it in the primary datacenter")
+    change = {"Op": "delete", "Intention": names} if operation == "delete" else {"Op": "upsert", "Intention": {**given, "ID": ""}}
+    await call.execute("Intention.Apply", request | change)
+    return given["ID"]
+
+
 class _ExactRequest(msgspec.Struct, rename="pascal"):
     exact: dict[str, str] | None = None
 
@@ -187,6 +253,10 @@ class _ExactRequest(msgspec.Struct, rename="pascal"):
 async def _get_intention(call: _Call) -> Any:
     request = await call.read(_ExactRequest)
     exact = request.get("Exact")
+    if consul_intentions.may_be_derived(intention_id := request.get("IntentionID")):
+        reply = await _list_legacy_intentions(call, request | _NO_FILTER)
+        if found := [each for each in reply["Intentions"] if each["ID"] == intention_id]:
+            return {**reply, "Intentions": found, "ResultsFilteredByACLs": False}
     if exact is None:
         return await call.execute("Intention.Get", request)
     forms.refuse_unsupported(exact, Empty)
@@ -207,7 +277,7 @@ async def _match_intentions(call: _Call) -> Any:
     """
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
-    matches = [[each for each in found if not each.keys() & {"SourcePeer", "SourceSamenessGroup"}] for found in reply["Matches"]]
+    matches = [[each for each in found if not consul_intentions.has_remote_source(each)] for found in reply["Matches"]]
     if request["Match"].get("Type") == "destination":
         requirements = {}
         for name in {intention["DestinationName"] for found in matches for intention in found}:
@@ -283,7 +353,12 @@ def _is_consul_read(body: bytes) -> bool | None:
 
 
 def create_translations(
-    known: Mapping[str, Method[Any, Any]], *, datacenter: str, access: AccessOptions, node_name: str
+    known: Mapping[str, Method[Any, Any]],
+    *,
+    datacenter: str,
+    access: AccessOptions,
+    node_name: str,
+    has_tag_on_all_servers: Callable[[str], bool] = lambda _tag: True,
 ) -> dict[str, Translation]:
     """Return the translation for each of Consul's methods that needs one. `known` are our methods."""
 
@@ -293,8 +368,9 @@ def create_translations(
         return Translation(applies, lambda body, dispatch: handle(_Call(known, body, dispatch)))
 
     return {
-        **{name: translate(partial(_convert, name)) for name in ("Intention.List", "Operator.ServerHealth")},
-        "Intention.Apply": translate(partial(_convert, "Intention.Apply"), lambda body: bool(_GO_TIME.search(body))),
+        "Operator.ServerHealth": translate(partial(_convert, "Operator.ServerHealth")),
+        "Intention.List": translate(partial(_list_intentions, has_tag_on_all_servers)),
+        "Intention.Apply": translate(_apply_intention, lambda body: bool(_GO_TIME.search(body))),
         "Intention.Match": translate(_match_intentions),
         "Intention.Get": translate(_get_intention),
         "ConfigEntry.Apply": translate(_apply_entry, forms.is_blob),

@@ -72,7 +72,7 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
     server.add_read(
         schema.CONFIG_ENTRY_LIST,
         "entries",
-        lambda s, q: s.feature(MeshState).list_entries(q.kind),
+        lambda s, q: s.feature(MeshState).list_entries(q.kind) if q.kind else s.feature(MeshState).list_all_kinds(),
         rule=Rule(filter=access.filter_entries),
         selection=Selection(_filter_entries),
     )

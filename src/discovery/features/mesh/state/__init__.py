@@ -66,6 +66,10 @@ class State(FeatureState):
         """Return the entries of a kind as clients see them. An empty `kind` selects all stored entries."""
         return self._service_intentions.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
 
+    def list_all_kinds(self) -> QueryResult[list[ConfigEntry]]:
+        """Return all stored entries. Consul's secondary datacenters wait on this list, also for the intentions with an ID."""
+        return self._topics.read(self.list_entries("").value, CONFIG_ENTRIES, INTENTIONS)
+
     def list_entry_names(self, name: str) -> QueryResult[list[dict[str, str]]]:
         """Return `Kind` and `Name` of the entries with this name, or of all if it is empty, in no particular order."""
         names = {key: entry["Name"] for key, entry in self._entries.table.rows.items()}
