@@ -86,6 +86,21 @@ def test_agent_that_would_stop_working_is_named(tags: dict[str, str], config: di
     assert [problem in text and text.endswith(": a.") for text in found] == ([True] if problem else [])
 
 
+@pytest.mark.parametrize(("primary", "count"), [("dc1", 1), ("dc2", 0)])
+def test_inline_certificate_that_a_consul_secondary_would_lose_is_named(primary: str, count: int) -> None:
+    member = {"Name": "s.dc2", "Status": 1, "Addr": "192.0.2.1", "Port": 8302}
+    member |= {layer + bound: 2 for layer in ("Protocol", "Delegate") for bound in ("Min", "Max", "Cur")}
+    server = msgspec.convert({**member, "Tags": {"role": "consul", "dc": "dc2", "build": "1.16.4:abc"}}, MemberInfo)
+    conversion = Conversion(build_archive([encode_entry("inline-certificate", Name="shop")]))
+    found = find_problems([server], {"Datacenter": "dc1", "PrimaryDatacenter": primary}, conversion)
+    assert [text.endswith("inline-certificate entries: shop.") for text in found] == [True] * count
+
+
+@pytest.mark.parametrize("is_secondary", [False, True])
+def test_only_entries_of_a_secondary_datacenter_become_copies(is_secondary: bool) -> None:
+    assert bool(Conversion(build_archive([]), is_secondary=is_secondary).sections["replication_source"]) == is_secondary
+
+
 @pytest.mark.parametrize(
     ("service", "entries", "problem"),
     [

@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any, Final
 
 from discovery.cli.errors import CommandError
@@ -30,7 +31,9 @@ def require_working_agents(plan: Plan, conversion: Conversion) -> None:
 def find_problems(members: Iterable[MemberInfo], server_config: Mapping[str, Any], conversion: Conversion) -> list[str]:
     """Return one sentence for each reason, with the names that it applies to. `server_config` is Consul's `DebugConfig`."""
     names: defaultdict[str, set[str]] = defaultdict(set)
-    for reason, name in (*_check_members(members, server_config), *_check_proxies(conversion)):
+    members = list(members)
+    checks = _check_members(members, server_config), _check_proxies(conversion), _check_copies(members, server_config, conversion)
+    for reason, name in chain(*checks):
         names[reason].add(name)
     return [f"{reason}: {_format_names(sorted(found))}." for reason, found in names.items()]
 
@@ -57,6 +60,18 @@ def _check_members(members: Iterable[MemberInfo], config: Mapping[str, Any]) -> 
             yield f"Agents of Consul Enterprise get their license from the servers. {_REPLACE}", member.name
         if has_auto_config:
             yield "Agents may depend on auto_config. Give them their own configuration, and disable it in Consul", member.name
+
+
+def _check_copies(members: list[MemberInfo], config: Mapping[str, Any], conversion: Conversion) -> Iterator[tuple[str, str]]:
+    """Yield the entries that a secondary datacenter with Consul's servers would no longer get completely."""
+    datacenter = config.get("Datacenter")
+    if (config.get("PrimaryDatacenter") or datacenter) == datacenter and any(
+        each.status == ALIVE and each.tags.get("dc", datacenter) != datacenter and CAPABILITIES_TAG not in each.tags
+        for each in members
+    ):
+        for entry in conversion.sections["config_entries"]:
+            if entry["Kind"] == "inline-certificate":
+                yield "Consul's secondary datacenters would lose the keys of these inline-certificate entries", entry["Name"]
 
 
 def _check_proxies(conversion: Conversion) -> Iterator[tuple[str, str]]:

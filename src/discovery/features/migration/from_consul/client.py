@@ -6,6 +6,7 @@ import msgspec
 
 from discovery.cli.client import Client, RequestError
 from discovery.cli.errors import CommandError
+from discovery.config.options import Options
 from discovery.features.migration import CONSUL_FORMAT
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.takeover.temporary_file import store_temporarily
@@ -62,13 +63,13 @@ class ConsulAgent:
     def _read_stats(self) -> Any:
         return self.client.get("/v1/agent/self").json()["Stats"]
 
-    def read_state(self, data_dir: str, previous: Conversion | None = None) -> Conversion:
+    def read_state(self, options: Options, previous: Conversion | None = None) -> Conversion:
         """Convert a new snapshot. A server returns its own state, also without a leader."""
-        with store_temporarily(self.client.download("/v1/snapshot", {"stale": True}), data_dir) as archive:
+        with store_temporarily(self.client.download("/v1/snapshot", {"stale": True}), options.data_dir) as archive:
             if not read_start(archive).startswith(CONSUL_FORMAT.signature):
                 raise CommandError(f"the servers behind {self.client.endpoint.url} run discovery already, expected Consul")
             # The next copy is compared with these keys.
-            return Conversion(archive, previous, holds_keys=True)
+            return Conversion(archive, previous, holds_keys=True, is_secondary=options.primary_datacenter != options.datacenter)
 
     def connect_to(self, server: RaftServer) -> "ConsulAgent":
         """Return a client of `server`, which is this agent or has the same HTTP port. Raises `CommandError`."""

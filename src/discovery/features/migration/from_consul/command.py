@@ -75,7 +75,7 @@ def migrate(args: Arguments) -> None:
         # -datacenter is an option of the new server here.
         client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
         plan = create_plan(loaded.options, ConsulAgent(client))
-        conversion = plan.consul.read_state(plan.options.data_dir)
+        conversion = plan.consul.read_state(plan.options)
     check_data_dir(features, loaded)
     fragments, warnings = inherit_settings(loaded, plan.server.config)
     for warning in warnings:
@@ -108,6 +108,9 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
     names = {server.node for server in plan.servers}
     kind = "take over their addresses" if plan.replaced else "have addresses of their own"
     print_detail(f"Consul's servers: {', '.join(sorted(names))}. The new servers {kind}.\n{conversion.describe()}")
+    if plan.options.primary_datacenter != plan.options.datacenter:
+        primary = plan.options.primary_datacenter
+        print_detail(f"The new servers copy intentions and entries from {primary}, which may run Consul or discovery.")
     used_servers = [] if plan.replaced else [node.node for node in conversion.sections["nodes"] if node.node in names]
     if used_servers:
         print_detail(

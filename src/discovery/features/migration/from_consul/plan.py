@@ -71,6 +71,8 @@ def _check_server(plan: Plan) -> Iterator[str]:
     yield from check_http_access(options)
     if options.datacenter != datacenter:
         yield f'datacenter is "{options.datacenter}": set it to "{datacenter}", as in Consul.'
+    elif options.primary_datacenter != (primary := plan.server.config.get("PrimaryDatacenter") or datacenter):
+        yield f'primary_datacenter is "{options.primary_datacenter}": set it to "{primary}", as in Consul.'
 
 
 def _check_same_identity(plan: Plan, replaced: RaftServer) -> Iterator[str]:

@@ -126,7 +126,7 @@ class Takeover:
             raise CommandError(f"Consul runs again on {format_servers(running)}: stop it so that nothing restarts it")
 
     def _copy_again(self, *, is_complete: bool = False) -> None:
-        conversion = self._consul.read_state(self._plan.options.data_dir, self._conversion)
+        conversion = self._consul.read_state(self._plan.options, self._conversion)
         if new_losses := conversion.losses.keys() - self._conversion.losses.keys():
             raise CommandError(f"Consul has new data that cannot be taken over: {'; '.join(sorted(new_losses))}")
         chunks = conversion.encode() if is_complete else encode_difference(self._conversion, conversion)

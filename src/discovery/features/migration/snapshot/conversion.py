@@ -25,7 +25,7 @@ from discovery.state.tables import START
 from discovery.wire import archive
 
 from .records import RecordType, identify_record, split_records
-from .rows import CA_KEYS, CA_SETTINGS, VIRTUAL_IPS, ConvertedRecord, convert_record
+from .rows import CA_INTERMEDIATES, CA_KEYS, CA_SETTINGS, VIRTUAL_IPS, ConvertedRecord, convert_record
 
 SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 """Schema with all sections that a snapshot of Consul can fill."""
@@ -34,6 +34,10 @@ _INDEX_MARGIN: Final = 1000
 """Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
 
 _VIRTUAL_IPS_NOTE: Final = "Virtual IPs ({}). They matter only to transparent proxies and to .virtual names in DNS."
+
+_SECONDARY_AUTHORITY: Final = (
+    "key and settings of the certificate authority. The primary datacenter signs a new key, and issued certificates stay valid"
+)
 
 _LABELS: Final = {
     "nodes": "Nodes",
@@ -57,10 +61,13 @@ class Conversion:
     """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is damaged.
 
     Records that are unchanged since the conversion `previous` are not decoded again. With `holds_keys`, `sections` has the
-    keys too. Otherwise `encode` reads them from `file` again, so that they need no memory.
+    keys too. Otherwise `encode` reads them from `file` again, so that they need no memory. `is_secondary`: the state is that of
+    a secondary datacenter. Without it, only the built-in certificate authority shows this.
     """
 
-    def __init__(self, file: BinaryIO, previous: "Conversion | None" = None, *, holds_keys: bool = False) -> None:
+    def __init__(
+        self, file: BinaryIO, previous: "Conversion | None" = None, *, holds_keys: bool = False, is_secondary: bool = False
+    ) -> None:
         file.seek(0)
         self.meta = archive.verify(file)
         self.sections: defaultdict[str, list[Any]] = defaultdict(list)
@@ -74,6 +81,8 @@ class Conversion:
         """Number of the keys that remain in the file. None: they are in `sections`."""
         self._read(previous._records if previous is not None else {})
         self._remove_membership()
+        if is_secondary:
+            self._mark_copies()
         self._create_authority()
         self._check_policies()
 
@@ -162,12 +171,20 @@ class Conversion:
         for name in ("nodes", "coordinates"):
             sections[name] = [row for row in sections[name] if fold(row.node) not in unused]
 
+    def _mark_copies(self) -> None:
+        """Let replication replace the entries and intentions. It would not start if the primary datacenter has changed one."""
+        self.sections["replication_source"] = ["consul"]
+
     def _create_authority(self) -> None:
         roots = self.sections.pop("ca_roots", [])
         active = next((root for root in roots if root.active), None)
         if active is None:
             return
         private_key = dict(self.sections[CA_KEYS]).get(active.root_cert.strip(), "")
+        if not private_key and self.sections[CA_INTERMEDIATES]:
+            self._mark_copies()
+            self.losses[_SECONDARY_AUTHORITY] += 1
+            return
         try:
             authority = _build_authority(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
         except InvalidSettings as error:

@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import msgspec
 
-from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
+from discovery.features.mesh.entries.from_consul import split_sources
+from discovery.features.mesh.entries.intentions import ServiceIntentions
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import CaConfiguration, CaRoot, Intention
-from discovery.features.mesh.state.intentions import with_defaults
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.model.snapshot_rows import IndexRow, ServiceRow
@@ -27,6 +27,8 @@ Row = tuple[str, Any]
 CA_SETTINGS: Final = "ca_settings"
 CA_KEYS: Final = "ca_keys"
 """Sections that exist only during a conversion. Together they become the section `ca_authority`."""
+CA_INTERMEDIATES: Final = "ca_intermediates"
+"""Section that exists only during a conversion, with the certificates that a primary datacenter has signed for this one."""
 VIRTUAL_IPS: Final = "virtual_ips"
 """Section that exists only during a conversion, with the names of the services to which Consul has given a virtual IP."""
 
@@ -161,7 +163,9 @@ def _convert_index(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
 
 def _convert_ca_key(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
     # In a secondary datacenter, the key belongs to an intermediate certificate and not to the root.
-    if not value.get(b"IntermediateCert"):
+    if value.get(b"IntermediateCert"):
+        yield CA_INTERMEDIATES, value[b"IntermediateCert"]
+    else:
         yield CA_KEYS, (value[b"RootCert"].decode().strip(), value[b"PrivateKey"].decode())
 
 
@@ -197,32 +201,14 @@ def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
         split[b"Weight"] = round(split[b"Weight"], 2)
     entry = convert_struct(value, KINDS[kind.decode()], unknown)
     if isinstance(entry, ServiceIntentions):
-        # Our store would apply the other sources to the local services with the same names.
-        sources = [source for source in entry.sources or () if source.namespace in ("", "*") and not source.partition]
-        if len(sources) < len(entry.sources or ()):
+        count = len(entry.sources or ())
+        entry, rows = split_sources(entry)
+        if len(entry.sources or ()) + len(rows) < count:
             unknown.append(f"ServiceIntentions.Sources of {quote(value[b'Name'])} in another namespace or partition")
-        # Our store has intentions with an ID in a table of their own.
-        yield from [("intentions", _build_intention(entry, source)) for source in sources if source.legacy_id]
-        entry = msgspec.structs.replace(entry, sources=[source for source in sources if not source.legacy_id])
+        yield from [("intentions", row) for row in rows]
         if not entry.sources:
             return
     yield "config_entries", msgspec.to_builtins(entry, enc_hook=str)
-
-
-def _build_intention(entry: ServiceIntentions, source: SourceIntention) -> Intention:
-    intention = Intention(
-        id=source.legacy_id,
-        description=source.description,
-        source_name=source.name,
-        destination_name=entry.name,
-        action=source.action,
-        meta=source.legacy_meta or {},
-        created_at=source.legacy_create_time,
-        updated_at=source.legacy_update_time,
-        create_index=entry.create_index,
-        modify_index=entry.modify_index,
-    )
-    return with_defaults(intention)
 
 
 _CLUSTER_INTERNAL: Final = frozenset(
