@@ -1,13 +1,15 @@
 """Snapshot archives between agents of this release and of the previous one."""
 
+import io
 import random
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Cluster, running
+from discovery.wire.archive import OWN_VERSION, verify
+from tests.cluster.agents import Agent, Cluster, running
 
-from .releases import Release
+from .releases import CURRENT, Release
 
 
 @pytest.mark.parametrize("older", ["server", "client"])
@@ -24,3 +26,16 @@ def test_archive_is_saved_and_restored_through_other_release(tmp_path: Path, pre
         assert client.get("saved/4") == b"changed"
         assert client.status_of("PUT", "/v1/snapshot", archive)[0] == 200
         assert client.get("saved/4") == value
+
+
+def test_previous_release_restores_archive_of_this_one(tmp_path: Path, previous: Release) -> None:
+    newer, older = (Agent(tmp_path, name, "-dev") for name in ("newer", "older"))
+    try:
+        CURRENT.start(newer).put("saved", b"value")
+        archive = newer.exchange("GET", "/v1/snapshot")[2]
+        assert verify(io.BytesIO(archive)).version == OWN_VERSION
+        previous.start(older).http("PUT", "/v1/snapshot", archive)
+        assert older.get("saved") == b"value"
+    finally:
+        newer.kill()
+        older.kill()

@@ -257,7 +257,7 @@ def _describe(position: SnapshotMeta, index: int, size: int) -> archive.ArchiveM
         for server in position.configuration.servers
     ]
     return archive.ArchiveMeta(
-        version=archive.VERSION,
+        version=archive.OWN_VERSION,
         id=f"{position.term}-{index}-{int(runtime.time() * 1000)}",
         index=index,
         term=position.term,

@@ -24,6 +24,13 @@ _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 """Limits for the members in bytes."""
 VERSION: Final = 1
+"""Highest version that is read. Consul's archives have it, and those of release 0.2.0."""
+OWN_VERSION: Final = -1
+"""Version of the archives that our servers write.
+
+Consul checks the version before it replaces its state, and would end at our `state.bin` otherwise. Release 0.2.0 refuses only
+higher ones. With 0, Consul would first cancel its unfinished writes.
+"""
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
 """Limit for the empty blocks at the end. Tools write up to 10 KiB."""
