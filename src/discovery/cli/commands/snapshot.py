@@ -39,7 +39,7 @@ _MISSING_FILE: Final = "Missing FILE argument"
 _GAP: Final = 6
 
 
-def _open_archive(path: str, progress: Progress | None = None) -> BinaryIO:
+def open_archive(path: str, progress: Progress | None = None) -> BinaryIO:
     """Open a snapshot file. `progress` counts the bytes that are read from it. Raises `CommandError`."""
     try:
         return io.BufferedReader(_CountingFile(path, progress))
@@ -65,7 +65,7 @@ def _save(args: Arguments) -> None:
     if args.text("append-filename"):
         path = path.with_name("-".join((path.stem, *_describe_agent(args))) + path.suffix)
     with error_context("Error saving snapshot"), Progress("Saving snapshot", "bytes") as progress:
-        meta = _write_verified(path, create_client(args).with_progress(progress.advance).download("/v1/snapshot"), progress)
+        meta = write_verified(path, create_client(args).with_progress(progress.advance).download("/v1/snapshot"), progress)
     print_result(args, f"Saved and verified snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
 
 
@@ -82,7 +82,7 @@ def _describe_agent(args: Arguments) -> list[str]:
     return [part.replace("/", "_") for name, part in parts.items() if name in selected]
 
 
-def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
+def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
     """Write the snapshot. An earlier file with this name remains complete until the new one is on disk and verified."""
     try:
         file = LargeFile(path.with_name(f"{path.name}.unverified.tmp{secrets.token_hex(4)}"), 0o600)
@@ -93,7 +93,7 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
             file.write(chunk)
         file.finish()
         progress.restart("Verifying snapshot")
-        with _open_archive(str(file.path), progress) as written:
+        with open_archive(str(file.path), progress) as written:
             meta = _verify(written)
         file.path.replace(path)
         with suppress(PermissionError):
@@ -107,7 +107,7 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
 
 def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
-    with Progress("Verifying snapshot", "bytes read") as progress, _open_archive(args.positional[0], progress) as file:
+    with Progress("Verifying snapshot", "bytes read") as progress, open_archive(args.positional[0], progress) as file:
         conversion = _convert(args.load_schema(), file)
         meta = conversion.meta if conversion else _verify(file)
         report, text = _describe_conversion(args.load_schema(), file, conversion)
@@ -189,7 +189,7 @@ def _restore(args: Arguments) -> None:
 
 
 def _restore_all(args: Arguments, name: str) -> None:
-    with _open_archive(name) as archive, error_context("Error restoring snapshot"):
+    with open_archive(name) as archive, error_context("Error restoring snapshot"):
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
         schema = args.load_schema()
@@ -204,7 +204,7 @@ def _restore_keys(args: Arguments, path: str) -> None:
     # A comparison with stale values could skip keys that have changed.
     client = create_client(args)._replace(stale=False)
     comparing = Progress("Comparing keys with the snapshot", "bytes read")
-    with _open_archive(path, comparing) as file:
+    with open_archive(path, comparing) as file:
         with comparing:
             read_entries, saved = _read_saved_keys(args.load_schema(), file, prefixes)
             current = _read_current_keys(client.with_progress(comparing.advance), prefixes)

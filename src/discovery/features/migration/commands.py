@@ -1,17 +1,25 @@
-"""`migrate`: moves a running cluster of another program to new servers."""
+"""`migrate` moves a running cluster of another program to new servers, and `snapshot export` writes the data for a return."""
 
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Final
 
 from discovery.cli.action import Action, Group
+from discovery.cli.commands.snapshot import open_archive, write_verified
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import escape_unprintable
+from discovery.cli.terminal import Progress
+from discovery.cli.values import require_arguments
 from discovery.config.tree import ConfigError
 from discovery.features.etcd import FEATURE as ETCD_FEATURE
+from discovery.model.errors import RequestFailed
 from discovery.model.limits import MAX_PORT
 
+from .snapshot.export import Export
+from .snapshot.releases import parse_release
 from .takeover.configuration import SERVER_FLAGS
 from .takeover.server_process import RUN_SERVER
 from .takeover.steps import FAILURES
@@ -27,6 +35,33 @@ def _migrate(program: str, args: Arguments) -> None:
         raise CommandError(ETCD_FEATURE.describe_missing_library(error)) from None
     except (*FAILURES, ConfigError) as error:
         raise CommandError(f"Error migrating: {error}") from None
+
+
+def _export(args: Arguments) -> None:
+    require_arguments(2, args.positional, "Missing SNAPSHOT or FILE argument")
+    source, target = map(Path, args.positional)
+    try:
+        release = parse_release(args.text("release"))
+    except ValueError as error:
+        raise UsageError(f"Invalid -release: {error}") from None
+    with open_archive(str(source)) as file:
+        if not file.seekable():
+            raise CommandError("Error opening snapshot file: cannot read from a pipe. Save the snapshot to a file first.")
+        if target.exists() and target.samefile(source):
+            raise CommandError(f"Error exporting snapshot: {target} is the snapshot itself. Choose another name.")
+        try:
+            export = Export(args.load_schema(), file, release)
+            print(*map(escape_unprintable, export.describe().split("\n")), sep="\n", flush=True)
+            if export.losses and not args.flag("accept-losses"):
+                raise CommandError(
+                    f'Consul {args.text("release")} cannot hold the data under "NOT taken over", so nothing was written. '
+                    "Change these objects and save a new snapshot, or pass -accept-losses to lose this data."
+                )
+            with Progress("Writing snapshot", "bytes") as progress:
+                meta = write_verified(target, export.pack(), progress)
+        except RequestFailed as error:
+            raise CommandError(f"Error exporting snapshot: {error}") from None
+    print(f"Exported snapshot with index {meta.index} for Consul {args.text('release')}")
 
 
 def _list_shared_flags(program: str) -> tuple[Flag, ...]:
@@ -93,4 +128,16 @@ MIGRATE: Final = Group(
         "migrate etcd -manifest=/etc/kubernetes/manifests/etcd.yaml",
     ),
     internal={"run-server": RUN_SERVER},
+)
+EXPORT: Final = Action(
+    "snapshot export [options] SNAPSHOT FILE",
+    "Converts a snapshot to one that Consul restores",
+    _export,
+    (
+        Flag("format", help="Program that will restore FILE.", default="consul", metavar="consul"),
+        Flag("release", help="Release of the Consul servers, such as 1.16.4. Required.", metavar="version"),
+        Flag("accept-losses", FlagType.BOOL, "Whether to write FILE although Consul cannot hold the listed data."),
+    ),
+    "SNAPSHOT is a file of `snapshot save`, or a scheduled backup. No agent is needed. FILE contains all tokens and the key of "
+    "the certificate authority.",
 )

@@ -30,8 +30,8 @@ from .rows import CA_INTERMEDIATES, CA_KEYS, CA_SETTINGS, VIRTUAL_IPS, Converted
 SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 """Schema with all sections that a snapshot of Consul can fill."""
 
-_INDEX_MARGIN: Final = 1000
-"""Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
+INDEX_MARGIN: Final = 1000
+"""Distance of the first index of the new servers from the last one of the old. Blocking queries then return at once."""
 
 _VIRTUAL_IPS_NOTE: Final = "Virtual IPs ({}). They matter only to transparent proxies and to .virtual names in DNS."
 
@@ -73,14 +73,13 @@ class Conversion:
         self.sections: defaultdict[str, list[Any]] = defaultdict(list)
         self.losses: Counter[str] = Counter()
         """Data that is not taken over, with the number of occurrences."""
-        self.failed_nodes: list[str] = []
-        """Nodes whose agent has failed. The leader removes them until they join again."""
         self._records: dict[bytes, ConvertedRecord] = {}
         self._file = file
         self._key_count = None if holds_keys else self._check_keys()
         """Number of the keys that remain in the file. None: they are in `sections`."""
         self._read(previous._records if previous is not None else {})
-        self._remove_membership()
+        self.failed_nodes = remove_membership(self.sections)
+        """Nodes whose agent has failed. The leader removes them until they join again."""
         if is_secondary:
             self._mark_copies()
         self._create_authority()
@@ -88,21 +87,13 @@ class Conversion:
 
     def count_rows(self) -> dict[str, int]:
         """Return the numbers of the objects that are taken over, by their label."""
-        counts = {name: len(self.sections[name]) for name in _LABELS}
-        counts["kv"] += self._key_count or 0
-        return {label: counts[name] for name, label in _LABELS.items() if counts[name]}
+        return label_counts(self.sections, self._key_count or 0)
 
     def describe(self) -> str:
         """Describe what is taken over from the snapshot, and what is not."""
-        counts = [(label, str(count)) for label, count in self.count_rows().items()]
         virtual_ips = len(self.sections[VIRTUAL_IPS])
-        parts = {
-            "Taken over": format_fields(counts, 2) if counts else "nothing, the cluster is empty",
-            "NOT taken over": "\n".join(self.describe_losses()),
-            "Failed nodes, which are missing in the catalog until they join again": ", ".join(self.failed_nodes),
-            "Left out, because Consul has generated it": _VIRTUAL_IPS_NOTE.format(virtual_ips) if virtual_ips else "",
-        }
-        return "\n".join(f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
+        notes = {"Left out, because Consul has generated it": _VIRTUAL_IPS_NOTE.format(virtual_ips) if virtual_ips else ""}
+        return format_report(self.count_rows(), self.describe_losses(), self.failed_nodes, notes)
 
     def describe_losses(self) -> list[str]:
         return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]
@@ -116,7 +107,7 @@ class Conversion:
 
     def encode_sections(self, sections: Mapping[str, Iterable[Any]]) -> Iterator[bytes]:
         """Yield a snapshot with the given rows and the index of this state."""
-        index = self.meta.index + _INDEX_MARGIN
+        index = self.meta.index + INDEX_MARGIN
         rows: dict[str, Iterable[Any]] = {
             **sections,
             "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
@@ -157,20 +148,6 @@ class Conversion:
                 self.losses[loss] += 1
         self.sections["kv"].sort(key=lambda entry: entry.key)
 
-    def _remove_membership(self) -> None:
-        """Remove Consul's servers, and the checks `serfHealth`: the leader deregisters nodes with one that are not members yet.
-
-        Failed nodes keep the check, because their services would be healthy without it.
-        """
-        sections = self.sections
-        servers = {fold(row.node) for row in sections["services"] if row.service.id == CONSUL_SERVICE}
-        sections["services"] = [row for row in sections["services"] if row.service.id != CONSUL_SERVICE]
-        sections["checks"] = [row for row in sections["checks"] if row.check_id != SERF_CHECK_ID or row.status == CRITICAL]
-        self.failed_nodes = [row.node for row in sections["checks"] if row.check_id == SERF_CHECK_ID]
-        unused = servers - {fold(row.node) for name in ("services", "checks", "sessions") for row in sections[name]}
-        for name in ("nodes", "coordinates"):
-            sections[name] = [row for row in sections[name] if fold(row.node) not in unused]
-
     def _mark_copies(self) -> None:
         """Let replication replace the entries and intentions. It would not start if the primary datacenter has changed one."""
         self.sections["replication_source"] = ["consul"]
@@ -201,6 +178,39 @@ class Conversion:
                 parse(policy.rules, strict=False)
             except InvalidRules as error:
                 self.losses[f"permissions of all tokens with the policy {policy.name!r}, which cannot be read: {error}"] += 1
+
+
+def remove_membership(sections: dict[str, list[Any]]) -> list[str]:
+    """Remove the old servers, and the checks `serfHealth`: the leader deregisters nodes with one that are not members yet.
+
+    Failed nodes keep the check, because their services would be healthy without it. Return their names.
+    """
+    servers = {fold(row.node) for row in sections["services"] if row.service.id == CONSUL_SERVICE}
+    sections["services"] = [row for row in sections["services"] if row.service.id != CONSUL_SERVICE]
+    sections["checks"] = [row for row in sections["checks"] if row.check_id != SERF_CHECK_ID or row.status == CRITICAL]
+    unused = servers - {fold(row.node) for name in ("services", "checks", "sessions") for row in sections[name]}
+    for name in ("nodes", "coordinates"):
+        sections[name] = [row for row in sections[name] if fold(row.node) not in unused]
+    return [row.node for row in sections["checks"] if row.check_id == SERF_CHECK_ID]
+
+
+def label_counts(sections: Mapping[str, list[Any]], further_keys: int) -> dict[str, int]:
+    """Return the numbers of the objects in `sections` by their label."""
+    counts = {name: len(sections.get(name, ())) for name in _LABELS}
+    counts["kv"] += further_keys
+    return {label: counts[name] for name, label in _LABELS.items() if counts[name]}
+
+
+def format_report(counts: Mapping[str, int], losses: Iterable[str], failed_nodes: Iterable[str], notes: Mapping[str, str]) -> str:
+    """Return a text that says what is taken over, and what is not. `notes` has further texts by their title."""
+    numbers = [(label, str(count)) for label, count in counts.items()]
+    parts = {
+        "Taken over": format_fields(numbers, 2) if numbers else "nothing, the cluster is empty",
+        "NOT taken over": "\n".join(losses),
+        "Failed nodes, which are missing in the catalog until they join again": ", ".join(failed_nodes),
+        **notes,
+    }
+    return "\n".join(f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 
 
 def _build_authority(settings: CaConfiguration, private_key: str) -> CaAuthority:

@@ -1,6 +1,6 @@
-"""Conversion of an unpacked Go struct to one of our structs, with a list of the fields that ours lacks."""
+"""Conversion between unpacked Go structs and our structs, with a list of the fields that the other side lacks."""
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import cache
 from typing import Any, Final, TypeVar, cast
 
@@ -8,13 +8,15 @@ import msgpack
 from msgspec import inspect
 
 from discovery.model.timestamp import Timestamp
-from discovery.wire.go_msgpack import make_fallback_decoder
+from discovery.wire.go_msgpack import encode, make_fallback_decoder, unpack
 
 _ZERO_TIME: Final = Timestamp().to_go()
 
 T = TypeVar("T")
 GoStruct = dict[bytes, Any]
 """Unpacked struct. Its names and texts are still bytes."""
+KnownFields = Callable[[type], frozenset[bytes]]
+"""Function that returns the names of the fields that Consul has for one of our structs."""
 
 _DERIVED: Final = frozenset({b"Hash", b"TemplateID"})
 """Fields that Consul computes from the others."""
@@ -30,6 +32,11 @@ def convert_struct(value: GoStruct, struct_type: type[T], unknown: list[str]) ->
     key = cast(Hashable, struct_type)
     known = _select(value, _get_type_info(key), struct_type.__name__, unknown)
     return cast(T, _get_decoder(key)(msgpack.packb(known)))
+
+
+def to_go_struct(row: object, list_known: KnownFields, unknown: list[str]) -> GoStruct:
+    """Return the fields of `row` that Consul knows, and append the paths of the others that are set to `unknown`."""
+    return _restrict_fields(unpack(encode(row)), type(row), "", list_known, unknown)
 
 
 def quote(text: bytes) -> str:
@@ -65,6 +72,33 @@ def _select_fields(value: GoStruct, struct_type: Hashable, path: str, unknown: l
             has_kept_fields = type(kept) is dict and bool(kept)
             if has_kept_fields or not _is_unset(name, item) or _has_meaningful_zero(field.type):
                 selected[field.encode_name.encode()] = kept
+    return selected
+
+
+def _restrict(value: Any, info: inspect.Type, path: str, list_known: KnownFields, unknown: list[str]) -> Any:
+    if isinstance(info, inspect.UnionType):
+        info = info.types[0]
+    if isinstance(info, inspect.StructType):
+        return _restrict_fields(value, info.cls, f"{path}.", list_known, unknown)
+    if isinstance(info, inspect.ListType):
+        return [_restrict(item, info.item_type, path, list_known, unknown) for item in value]
+    if isinstance(info, inspect.DictType):
+        return {key: _restrict(item, info.value_type, path, list_known, unknown) for key, item in value.items()}
+    if isinstance(info, inspect.StrType) and path.endswith(_TIME_SUFFIXES):
+        return Timestamp.parse(value.decode()).to_go() if value else None
+    return value
+
+
+def _restrict_fields(value: GoStruct, struct_type: type, prefix: str, list_known: KnownFields, unknown: list[str]) -> GoStruct:
+    fields, known, selected = _get_fields(cast(Hashable, struct_type)), list_known(struct_type), {}
+    for name, item in value.items():
+        if item is None:
+            continue
+        field = fields[name.lower()]
+        if name in known:
+            selected[name] = _restrict(item, field.type, prefix + field.encode_name, list_known, unknown)
+        elif not _is_unset(name, item) or (item == 0 and _has_meaningful_zero(field.type)):
+            unknown.append(prefix + field.encode_name)
     return selected
 
 

@@ -32,6 +32,21 @@ CA_INTERMEDIATES: Final = "ca_intermediates"
 VIRTUAL_IPS: Final = "virtual_ips"
 """Section that exists only during a conversion, with the names of the services to which Consul has given a virtual IP."""
 
+PLAIN_RECORDS: Final[Mapping[RecordType, tuple[str, type]]] = {
+    RecordType.SESSION: ("sessions", Session),
+    RecordType.ACL_POLICY: ("acl_policies", AclPolicy),
+    RecordType.ACL_ROLE: ("acl_roles", AclRole),
+    RecordType.BINDING_RULE: ("acl_binding_rules", BindingRule),
+    RecordType.AUTH_METHOD: ("acl_auth_methods", AuthMethod),
+    RecordType.PREPARED_QUERY: ("queries", PreparedQuery),
+    RecordType.INTENTION: ("intentions", Intention),
+    RecordType.CA_ROOT: ("ca_roots", CaRoot),
+    RecordType.CA_CONFIGURATION: (CA_SETTINGS, CaConfiguration),
+}
+"""Section and row type of the records that have the fields of our rows."""
+BOOTSTRAP_INDEX: Final = b"acl-token-bootstrap"
+"""Key of the index record whose presence means that the ACLs are bootstrapped."""
+
 _DERIVED_KINDS: Final = (b"bound-api-gateway",)
 """Kinds of configuration entries that Consul computes from others."""
 _UNREADABLE: Final = (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError, msgpack.OutOfData)
@@ -157,7 +172,7 @@ def _convert_token(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
 
 def _convert_index(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
     # Without this row, any client could bootstrap the ACLs again and get a management token.
-    if value[b"Key"] == b"acl-token-bootstrap":
+    if value[b"Key"] == BOOTSTRAP_INDEX:
         yield "acl_bootstrap", IndexRow(BOOTSTRAP, value[b"Value"])
 
 
@@ -224,21 +239,13 @@ _CLUSTER_INTERNAL: Final = frozenset(
 """Records about Consul's servers and their bookkeeping. The new servers have their own."""
 
 _CONVERTERS: Final[Mapping[int, _Converter]] = {
+    **{number: _make_converter(*row) for number, row in PLAIN_RECORDS.items()},
     RecordType.REGISTRATION: _convert_registration,
     RecordType.KEY: _convert_key,
-    RecordType.SESSION: _make_converter("sessions", Session),
     RecordType.COORDINATE: _convert_coordinates,
-    RecordType.PREPARED_QUERY: _make_converter("queries", PreparedQuery),
-    RecordType.INTENTION: _make_converter("intentions", Intention),
-    RecordType.CA_ROOT: _make_converter("ca_roots", CaRoot),
     RecordType.CA_PROVIDER_STATE: _convert_ca_key,
-    RecordType.CA_CONFIGURATION: _make_converter(CA_SETTINGS, CaConfiguration),
     RecordType.INDEX: _convert_index,
     RecordType.ACL_TOKEN: _convert_token,
-    RecordType.ACL_POLICY: _make_converter("acl_policies", AclPolicy),
-    RecordType.ACL_ROLE: _make_converter("acl_roles", AclRole),
-    RecordType.BINDING_RULE: _make_converter("acl_binding_rules", BindingRule),
-    RecordType.AUTH_METHOD: _make_converter("acl_auth_methods", AuthMethod),
     RecordType.CONFIG_ENTRY: _convert_config_entry,
     RecordType.VIRTUAL_IP: _convert_virtual_ip,
 }

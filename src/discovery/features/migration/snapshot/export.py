@@ -1,0 +1,411 @@
+"""Conversion of one of our archives to Consul's format. All rows keep their indexes, as in `conversion.py`.
+
+A Consul server ends if it cannot load a record, and ignores unknown fields silently. So only what `releases.py` lists is written.
+"""
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
+from typing import Any, BinaryIO, Final
+
+import msgpack
+import msgspec
+from msgspec.structs import replace
+
+from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.rules import InvalidRules, Match, parse
+from discovery.features.mesh.ca.roots import find_signer, is_intermediate, to_public
+from discovery.features.mesh.ca.settings import PRIVATE_KEY, VAULT, find_unknown, parse_settings, to_api_names
+from discovery.features.mesh.entries.base import ConfigEntry
+from discovery.features.mesh.entries.defaults import ProxyDefaults
+from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
+from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.schema import CaAuthority, CaConfiguration, Intention
+from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.intentions import fits_in_entry, pair_key
+from discovery.model.acl import AclPolicy, TokenRow
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.duration import decode_duration
+from discovery.model.errors import InvalidRequest
+from discovery.model.feature import Schema
+from discovery.model.identifiers import fold
+from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
+from discovery.state.acl import AccessControl, with_hash
+from discovery.state.database import Database, SnapshotLoader
+from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
+from discovery.state.tables import Changes
+from discovery.wire import archive
+
+from . import releases
+from .conversion import INDEX_MARGIN, format_report, label_counts, remove_membership
+from .fields import GoStruct, to_go_struct
+from .records import RecordType
+from .rows import BOOTSTRAP_INDEX, CA_SETTINGS, PLAIN_RECORDS
+
+_VIEWED: Final = ("acl_tokens", "acl_policies", "acl_roles", "config_entries", "intentions", "topics", "topic_tombstones")
+"""Sections that are loaded into a store, to write what our clients see. The topics have the indexes of `service-intentions`."""
+EXPORTED: Final = frozenset(
+    {
+        *_VIEWED, "kv", "nodes", "services", "checks", "coordinates", "sessions", "queries", "acl_auth_methods",
+        "acl_binding_rules", "acl_bootstrap", "ca_roots", "ca_authority",
+    }
+)  # fmt: skip
+CLUSTER_INTERNAL: Final = frozenset(
+    {
+        "key_tombstones", "tree_tombstones", "autopilot", "restore", "scope", "origin", "replication_source",
+        "range_table", "range_group", "range_changed_keys", "range_loaded_rows", "range_move_sessions",
+    }
+)  # fmt: skip
+"""Sections about our servers and their bookkeeping. Consul's servers have their own."""
+LOST: Final = {
+    **dict.fromkeys(("etcd", "etcd_versions"), "all data of etcd's API"),
+    "agent_commands": "commands that agents have not executed yet",
+}
+"""Description of the sections that Consul cannot hold. Those that are in none of the three tables are reported by name."""
+
+_TABLES: Final = (
+    "kvs", "tombstones", "sessions", "coordinates", "prepared-queries", "config-entries", "gateway-services", "mesh-topology",
+    "acl-tokens", "acl-policies", "acl-roles", "acl-auth-methods", "acl-binding-rules", "connect-intentions", "connect-ca-roots",
+    "connect-ca-builtin", "connect-ca-builtin-serial",
+)  # fmt: skip
+"""Index records of Consul outside of the catalog. The last one is the last serial number, which is our state index."""
+_CATALOG_TABLES: Final = ("nodes", "services", "checks", "service_last_extinction", "node_last_extinction")
+_LOCAL_PEER: Final = "peer.~:"
+_VIRTUAL_IP: Final = "consul-virtual"
+"""Start of the names of the tagged addresses in which Consul shows the virtual IPs that it has assigned."""
+_SHOWN_NAMES: Final = 5
+_DENIED: Final = "conditions of intentions, which deny all connections instead"
+
+_pack: Final = partial(msgpack.packb, use_bin_type=False)
+
+
+class Export:
+    """Consul's records for our archive in `file`. Raises `RequestFailed` if the archive is damaged.
+
+    The keys remain in `file`, so that they need no memory.
+    """
+
+    def __init__(self, schema: Schema, file: BinaryIO, release: releases.Release) -> None:
+        self._schema, self._file, self._release = schema, file, release
+        self.losses: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        """Data that Consul cannot hold, with the names of the objects concerned. It never contains a secret."""
+        self._sections: defaultdict[str, list[Any]] = defaultdict(list)
+        self._range_sessions: dict[str, Session] = {}
+        """Copies of sessions in the ranges."""
+        file.seek(0)
+        self._meta = archive.verify(file)
+        if foreign := schema.find_format(archive.read_start(file)):
+            raise InvalidRequest(f"{foreign.program} wrote this snapshot, expected one of our servers. Restore it as it is.")
+        self._index = self._read() + INDEX_MARGIN
+        self._failed_nodes = remove_membership(self._sections)
+        database = self._load_views()
+        self._select_access_control(database.acl)
+        self._select_mesh(database.feature(MeshState))
+        self._records = [
+            *self._encode_catalog(),
+            *(self._encode_token(database.acl, row) for row in self._sections["acl_tokens"]),
+            *chain.from_iterable(map(self._encode_authority, self._sections["ca_authority"])),
+            *self._encode_plain_records(),
+            *map(self._encode_entry, self._sections["config_entries"]),
+            *self._encode_bookkeeping(),
+        ]
+        self._size, self._key_count = len(self._encode_header()) + sum(map(len, self._records)), 0
+        for records in self._encode_keys():
+            self._size, self._key_count = self._size + len(records), self._key_count + 1
+
+    def describe(self) -> str:
+        """Describe what Consul takes over, and what not."""
+        notes = {"Format": f"records of Consul {self._release.format_name}"}
+        return format_report(label_counts(self._sections, self._key_count), self.describe_losses(), self._failed_nodes, notes)
+
+    def describe_losses(self) -> list[str]:
+        return [text + _format_names(sorted(filter(None, names))) for text, names in sorted(self.losses.items())]
+
+    def pack(self) -> Iterator[bytes]:
+        """Yield Consul's archive in pieces. Consul keeps its own Raft configuration in a restore."""
+        term, time = self._meta.term, self._meta.id.rpartition("-")[2]
+        meta = archive.ArchiveMeta(
+            version=archive.VERSION,
+            id=f"{term}-{self._index}-{time}",
+            index=self._index,
+            term=term,
+            peers=None,
+            configuration={"Servers": []},
+            configuration_index=0,
+            size=self._size,
+        )
+        return archive.pack(meta, chain([self._encode_header()], self._records, self._encode_keys()))
+
+    def _lose(self, text: str, name: str = "") -> None:
+        self.losses[text][name] = None
+
+    def _is_known(self, value: str, known: str, loss: str, name: str) -> bool:
+        """Return whether `value` is in a list of `releases.py`. If not, record the loss."""
+        if value not in self._release.select(known):
+            self._lose(f"{loss} {value}", name)
+            return False
+        return True
+
+    def _to_go(self, row: object, label: str, name: str) -> GoStruct:
+        unknown: list[str] = []
+        value = to_go_struct(row, self._release.list_fields, unknown)
+        for path in unknown:
+            self._lose(f"field {path} of {label}", name)
+        return value
+
+    # --- Reading ---
+
+    def _read_state(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        return archive.read_state(self._file)
+
+    def _read(self) -> int:
+        """Read all rows but the keys, and return the highest index. The snapshots of the ranges follow that of the main group."""
+        indexes = [self._meta.index]
+        for number, snapshot in enumerate(split_snapshots(self._read_state())):
+            reader = SnapshotReader(self._schema, partial(self._add_rows, is_range=number > 0))
+            for _ in chain.from_iterable(map(reader.feed, snapshot)):
+                pass
+            indexes.append(reader.finish())
+        return max(indexes)
+
+    def _add_rows(self, section: str, rows: list[Any], *, is_range: bool) -> None:
+        if section == "kv" or section in CLUSTER_INTERNAL:
+            return
+        if is_range and section == "sessions":
+            self._range_sessions |= {row.id: row for row in rows}
+        elif not is_range and section in EXPORTED:
+            self._sections[section] += rows
+        else:
+            self._lose(LOST.get(section, f"table {section}"))
+
+    def _load_views(self) -> Database:
+        loader = SnapshotLoader(self._schema, Changes())
+        snapshot = Snapshot(self._schema, self._index, {name: self._sections[name].copy for name in _VIEWED})
+        for _ in chain.from_iterable(map(loader.feed, snapshot.chunks())):
+            pass
+        return loader.database
+
+    # --- Catalog and keys ---
+
+    def _encode_catalog(self) -> Iterator[bytes]:
+        """Yield the nodes, then their services and checks. Each record repeats its node."""
+        nodes = {fold(row.node): self._to_go(row, "nodes", row.node) for row in self._sections["nodes"]}
+        for node in nodes.values():
+            node[b"NodeMeta"] = node.pop(b"Meta", None)
+            yield _encode_record(RecordType.REGISTRATION, node)
+        for row in self._sections["services"]:
+            service = self._convert_service(row.service)
+            yield _encode_record(RecordType.REGISTRATION, nodes[fold(row.node)] | {b"Service": service})
+        for row in self._sections["checks"]:
+            node = nodes[fold(row.node)]
+            # Consul cannot load a check that has the name of its node in other letter case.
+            check = self._convert_check(row) | {b"Node": node[b"Node"]}
+            yield _encode_record(RecordType.REGISTRATION, node | {b"Check": check})
+        for row in self._sections["coordinates"]:
+            yield _encode_record(RecordType.COORDINATE, [self._to_go(row, "coordinates", row.node)])
+
+    def _convert_service(self, service: NodeService) -> GoStruct:
+        if service.kind and not self._is_known(service.kind, releases.SERVICE_KINDS, "kind of service", service.service):
+            service = replace(service, kind="")
+        # Consul assigns virtual IPs anew, so one from before the takeover could lead to another service.
+        addresses = {name: each for name, each in (service.tagged_addresses or {}).items() if not name.startswith(_VIRTUAL_IP)}
+        return self._to_go(replace(service, tagged_addresses=addresses or None), "services", service.service)
+
+    def _convert_check(self, check: HealthCheck) -> GoStruct:
+        # These fields only inform, and the agent that runs the check still has them.
+        if not self._release.has_new_records:
+            check = replace(check, interval="", timeout="", exposed_port=0)
+        return self._to_go(replace(check, status_changed_at=""), "checks", check.check_id)
+
+    def _encode_keys(self) -> Iterator[bytes]:
+        """Yield the record of each key, together with a tombstone of the same name.
+
+        The index of a list is the highest one of its keys and tombstones. So these keep it from falling, and replace ours.
+        """
+        sessions = {row.id for row in self._sections["sessions"]}
+        batches = (rows for section, rows in read_rows(self._schema, self._read_state()) if section == "kv")
+        for row in chain.from_iterable(batches):
+            entry = self._end_lock(row) if row.session and row.session not in sessions else row
+            if entry is not None:
+                tombstone = _encode_record(RecordType.TOMBSTONE, {"Key": entry.key, "ModifyIndex": self._index})
+                yield _encode_record(RecordType.KEY, self._to_go(entry, "keys", entry.key)) + tombstone
+
+    def _end_lock(self, entry: DirEntry) -> DirEntry | None:
+        """Do what the range had yet to do with the lock of an ended session. Consul would keep it for good."""
+        if self._range_sessions.get(entry.session, Session()).behavior == "delete":
+            return None
+        return replace(entry, session="", modify_index=self._index)
+
+    # --- Access control ---
+
+    def _select_access_control(self, acl: AccessControl) -> None:
+        sections = self._sections
+        # Consul caches parsed rules by the hash, so policies without one would share their rules.
+        sections["acl_policies"] = [row if row.hash else with_hash(row) for row in sections["acl_policies"]]
+        sections["acl_roles"] = list(map(acl.show_role, sections["acl_roles"]))
+        for policy in sections["acl_policies"]:
+            if all(policy.id != builtin.id for builtin in BUILTIN_POLICIES):
+                self._check_rules(policy)
+        sections["acl_auth_methods"] = methods = [
+            row
+            for row in sections["acl_auth_methods"]
+            if self._is_known(row.type, releases.METHOD_TYPES, "auth methods and their binding rules of the type", row.name)
+        ]
+        names = {fold(row.name) for row in methods}
+        sections["acl_binding_rules"] = [
+            row
+            for row in sections["acl_binding_rules"]
+            if fold(row.auth_method) in names
+            and self._is_known(row.bind_type, releases.BIND_TYPES, "binding rules of the type", row.id)
+        ]
+
+    def _check_rules(self, policy: AclPolicy) -> None:
+        try:
+            rules = parse(policy.rules, strict=False).rules
+        except InvalidRules:
+            self._lose("refusal of policies that cannot be read, so their tokens may get MORE access", policy.name)
+            return
+        for rule in rules:
+            if rule.match is Match.PATTERN or rule.resource not in self._release.select(releases.RESOURCES):
+                word = rule.header.partition(" ")[0]
+                self._lose(f"effect of {word} in policies, so their tokens may get less or MORE access", policy.name)
+
+    def _encode_token(self, acl: AccessControl, row: TokenRow) -> bytes:
+        value = self._to_go(replace(acl.show_token(row), rules=""), "tokens", row.accessor)
+        if self._release.has_legacy_data:
+            value |= {b"Type": row.legacy_type, b"Rules": row.legacy_rules}
+        elif row.legacy_rules or (row.legacy_type == "management" and not row.policies):
+            self._lose("permissions of tokens from before Consul 1.4", row.accessor)
+        return _encode_record(RecordType.ACL_TOKEN, value)
+
+    # --- Service mesh ---
+
+    def _select_mesh(self, mesh: MeshState) -> None:
+        """Select the entries that the release has. Intentions become either entries or records of their own."""
+        documents = [each for each in self._sections["config_entries"] if each["Kind"] != SERVICE_INTENTIONS]
+        views = [_to_entry(each) for each in mesh.list_entries(SERVICE_INTENTIONS).value]
+        entries = []
+        for document in documents:
+            if document["Kind"] in KINDS and self._release.list_fields(KINDS[document["Kind"]]):
+                entries.append(_to_entry(document))
+            else:
+                self._lose(f"configuration entries of the kind {document['Kind']}", document["Name"])
+        intentions = []
+        for intention in mesh.intentions.list_all().value:
+            if fits_in_entry(intention) or self._release.has_legacy_data:
+                intentions.append(intention)
+            else:
+                self._lose("intentions of other namespaces", intention.id)
+        if self._release.has_new_records:
+            entries += [replace(view, sources=[self._to_source(view, each) for each in view.sources]) for view in views]
+            intentions = []
+        needs_jwt = {fold(view.name) for view in views if view.jwt}
+        self._sections["config_entries"] = entries
+        self._sections["intentions"] = [row for each in intentions if (row := self._to_intention(each, needs_jwt))]
+
+    def _to_source(self, entry: ServiceIntentions, source: SourceIntention) -> SourceIntention:
+        """Return a source that allows no more than `source`. Without one of its conditions, it could allow other requests."""
+        unknown: list[str] = []
+        to_go_struct(source, self._release.list_fields, unknown)
+        if not unknown:
+            return source
+        self._lose(f"{_DENIED} ({', '.join(sorted(set(unknown)))})", f"{source.name} => {entry.name}")
+        return replace(source, action="deny", permissions=None)
+
+    def _to_intention(self, intention: Intention, needs_jwt: set[str]) -> Intention | None:
+        """Return an intention of Consul 1.8 that allows no more than `intention`."""
+        name = f"{intention.source_name} => {intention.destination_name}"
+        if not intention.has_local_source:
+            self._lose("intentions for peers and sameness groups", name)
+            return None
+        if intention.permissions or (intention.action == "allow" and fold(intention.destination_name) in needs_jwt):
+            self._lose(f"{_DENIED} (Permissions, JWT)", name)
+            intention = replace(intention, action="deny", permissions=None)
+        digits = hashlib.sha256(repr(pair_key(intention)).encode()).hexdigest()
+        derived_id = "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:32]))
+        return replace(intention, id=intention.id or derived_id)
+
+    def _encode_entry(self, entry: ConfigEntry) -> bytes:
+        value: Any = self._to_go(entry, f"{entry.kind} entries", entry.name)
+        if isinstance(entry, ProxyDefaults):
+            if self._release.has_new_records:
+                value[b"Protocol"] = (entry.config or {}).get("protocol", "")
+            value = _pack(value)
+        return _encode_record(RecordType.CONFIG_ENTRY, _pack(entry.kind) + _pack({"Entry": value}))
+
+    def _encode_authority(self, authority: CaAuthority) -> Iterator[bytes]:
+        """Yield the record with the key of the root, and prepare the rows for the plain records of the authority."""
+        signer = find_signer(self._sections["ca_roots"])
+        config = authority.config | ({PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {})
+        if authority.provider == VAULT:
+            config = to_api_names(config)
+            known = {name.lower() for name in self._release.select(releases.VAULT_SETTINGS)}
+            for name in set(find_unknown(config)) - set(find_unknown(config, VAULT)):
+                if config[name] and name.lower() not in known:
+                    self._lose("settings of Vault, without which the authority may not sign", name)
+        self._sections["ca_roots"] = to_public(self._sections["ca_roots"])
+        self._sections[CA_SETTINGS] = [
+            CaConfiguration(
+                cluster_id=authority.cluster_id,
+                provider=authority.provider,
+                config=config,
+                force_without_cross_signing=authority.force_without_cross_signing,
+                create_index=authority.create_index,
+                modify_index=authority.modify_index,
+            )
+        ]
+        # With Vault or in a secondary datacenter, Consul requests an intermediate certificate of its own.
+        if signer is not None and authority.private_key and not is_intermediate(signer):
+            settings = parse_settings(config)
+            key_kind = (settings.key_type, str(settings.key_bits)) if self._release.has_new_records else ()
+            # Consul finds the key by this digest of its settings. Without it, the authority would sign nothing.
+            digest = hashlib.sha256(",".join((settings.private_key, settings.root_cert, *key_kind, "true")).encode()).digest()
+            state = {"ID": digest.hex(":"), "PrivateKey": authority.private_key, "RootCert": signer.root_cert}
+            indexes = {"CreateIndex": signer.create_index, "ModifyIndex": signer.modify_index}
+            yield _encode_record(RecordType.CA_PROVIDER_STATE, state | indexes)
+
+    # --- Other records ---
+
+    def _encode_header(self) -> bytes:
+        return bytes(_pack({"LastIndex": self._index}))
+
+    def _encode_plain_records(self) -> Iterator[bytes]:
+        for number, (section, _) in PLAIN_RECORDS.items():
+            label = section.removeprefix("acl_").replace("_", " ")
+            for row in self._sections[section]:
+                yield _encode_record(number, self._to_go(row, label, getattr(row, "name", "") or getattr(row, "id", "")))
+
+    def _encode_bookkeeping(self) -> Iterator[bytes]:
+        """Yield the indexes that Consul reports for lists. They must follow the rows, whose own indexes would replace them."""
+        kinds = ("typical", *self._release.select(releases.SERVICE_KINDS))
+        catalog = [*_CATALOG_TABLES, *(f"service_kind.{kind}" for kind in kinds)]
+        catalog += sorted({f"service.{row.service.service}" for row in self._sections["services"]})
+        if self._release.has_new_records:
+            catalog += [_LOCAL_PEER + name for name in (*catalog, *(f"node.{row.node}" for row in self._sections["nodes"]))]
+            catalog += [f"kind_service_names.{kind}" for kind in (*kinds, "connect-enabled")]
+            # Without this record, Consul would look for intentions in their old table.
+            indexes = {"CreateIndex": self._index, "ModifyIndex": self._index}
+            yield _encode_record(RecordType.SYSTEM_METADATA, {"Key": "intention-format", "Value": "config-entry", **indexes})
+        for name in (*_TABLES, *catalog):
+            yield _encode_record(RecordType.INDEX, {"Key": name, "Value": self._index})
+        for row in self._sections["acl_bootstrap"]:
+            yield _encode_record(RecordType.INDEX, {"Key": BOOTSTRAP_INDEX, "Value": row.index})
+
+
+def _encode_record(number: RecordType, value: object) -> bytes:
+    return bytes((number,)) + bytes(_pack(value))
+
+
+def _to_entry(document: Any) -> Any:
+    try:
+        return msgspec.convert(document, KINDS[document["Kind"]], dec_hook=decode_duration)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(f"cannot read the {document['Kind']} entry {document['Name']}: {error}. Write it again.") from None
+
+
+def _format_names(names: list[str]) -> str:
+    further = f" and {len(names) - _SHOWN_NAMES} more" if len(names) > _SHOWN_NAMES else ""
+    return f": {', '.join(names[:_SHOWN_NAMES])}{further}" if names else ""
