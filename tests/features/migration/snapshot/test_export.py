@@ -227,6 +227,13 @@ def test_intentions_entry_has_the_index_that_clients_saw() -> None:
     assert sections["config_entries"][0]["ModifyIndex"] == 77
 
 
+def test_number_that_consul_cannot_load_is_a_loss() -> None:
+    entry = build_entry("ingress-gateway", "in", Defaults={"MaxConnections": 2**32, "MaxPendingRequests": 2**32 - 1})
+    sections, losses = export_and_import(NEW, {"config_entries": [entry]})
+    assert without_zeros(sections["config_entries"][0]["Defaults"]) == {"MaxPendingRequests": 2**32 - 1}
+    assert losses == ["field Defaults.MaxConnections of ingress-gateway entries: in"]
+
+
 def test_secondary_authority_is_exported_without_its_intermediate_key() -> None:
     roots = [CaRoot(id="root", root_cert="ROOT"), CaRoot(id="root/intermediate", active=True, intermediate_certs=["SUB"])]
     authority = CaAuthority(cluster_id="id", provider="consul", config={}, private_key="KEY")

@@ -23,6 +23,9 @@ _DERIVED: Final = frozenset({b"Hash", b"TemplateID"})
 _TIME_SUFFIXES: Final = ("CreatedAt", "UpdatedAt", "CreateTime", "UpdateTime", "TransitionTime")
 """Ends of the names of times, which some of our structs store as text."""
 
+_32_BITS: Final = frozenset({b"MaxConnections", b"MaxPendingRequests", b"MaxConcurrentRequests", b"MaxFailures"})
+"""Numbers that our servers do not limit, and that Consul cannot load if they have more bits."""
+
 _get_decoder: Final = cache(make_fallback_decoder)
 _get_type_info: Final = cache(inspect.type_info)
 
@@ -95,7 +98,7 @@ def _restrict_fields(value: GoStruct, struct_type: type, prefix: str, list_known
         if item is None:
             continue
         field = fields[name.lower()]
-        if name in known:
+        if name in known and (name not in _32_BITS or 0 <= item < 2**32):
             selected[name] = _restrict(item, field.type, prefix + field.encode_name, list_known, unknown)
         elif not _is_unset(name, item) or (item == 0 and _has_meaningful_zero(field.type)):
             unknown.append(prefix + field.encode_name)
