@@ -83,7 +83,7 @@ def _describe_agent(args: Arguments) -> list[str]:
 
 
 def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
-    """Write the snapshot. An earlier file with this name remains complete until the new one is on disk and verified."""
+    """Write the snapshot. An earlier file with this name remains until the new one is verified. Raises `CommandError`."""
     try:
         file = LargeFile(path.with_name(f"{path.name}.unverified.tmp{secrets.token_hex(4)}"), 0o600)
     except OSError as error:

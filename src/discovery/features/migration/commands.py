@@ -1,5 +1,6 @@
 """`migrate` moves a running cluster of another program to new servers, and `snapshot export` writes the data for a return."""
 
+from collections.abc import Iterable, Iterator
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -58,10 +59,16 @@ def _export(args: Arguments) -> None:
                     "Change these objects and save a new snapshot, or pass -accept-losses to lose this data."
                 )
             with Progress("Writing snapshot", "bytes") as progress:
-                meta = write_verified(target, export.pack(), progress)
+                meta = write_verified(target, _count(export.pack(), progress), progress)
         except RequestFailed as error:
             raise CommandError(f"Error exporting snapshot: {error}") from None
     print(f"Exported snapshot with index {meta.index} for Consul {args.text('release')}")
+
+
+def _count(chunks: Iterable[bytes], progress: Progress) -> Iterator[bytes]:
+    for chunk in chunks:
+        progress.advance(len(chunk))
+        yield chunk
 
 
 def _list_shared_flags(program: str) -> tuple[Flag, ...]:
