@@ -150,8 +150,8 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
             run(line)
 
     with contextlib.ExitStack() as stack:
-        for server in (first, last):
-            stack.callback(server.start().kill)
+        stack.callback(first.start().kill)
+        stack.callback(last.start().kill)
         until(lambda: first.http("GET", "/v1/catalog/service/consul"), "Consul's server")
         stack.callback(client.start().kill)
         until(lambda: client.http("GET", "/v1/acl/policies"), "the client to use ACLs", 60)
@@ -160,7 +160,11 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
         ours.finish()
         until(lambda: client.put("ready", b""), "the client to use our server", 60)
         # A range needs three servers.
-        ours.http("PUT", "/v1/operator/autopilot/configuration", {"ServerStabilizationTime": "1ms", "MaxTrailingLogs": 250, "LastContactThreshold": "5s"})
+        ours.http(
+            "PUT",
+            "/v1/operator/autopilot/configuration",
+            {"ServerStabilizationTime": "1ms", "MaxTrailingLogs": 250, "LastContactThreshold": "5s"},
+        )
         for server in further:
             stack.callback(server.start().kill)
         until(lambda: len(list_voters(ours)) == 3, "three voters", 60)
