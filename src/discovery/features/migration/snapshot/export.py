@@ -24,7 +24,7 @@ from discovery.features.mesh.entries.intentions import ServiceIntentions, Source
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import CaAuthority, CaConfiguration, Intention
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.intentions import fits_in_entry, pair_key
+from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import decode_duration
@@ -37,6 +37,7 @@ from discovery.state.database import Database, SnapshotLoader
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
 from discovery.state.tables import Changes
 from discovery.wire import archive
+from discovery.wire.consul_intentions import derive_id
 
 from . import releases
 from .conversion import INDEX_MARGIN, format_report, label_counts, remove_membership
@@ -324,9 +325,8 @@ class Export:
         if intention.permissions or (intention.action == "allow" and fold(intention.destination_name) in needs_jwt):
             self._lose(f"{_DENIED} (Permissions, JWT)", name)
             intention = replace(intention, action="deny", permissions=None)
-        digits = hashlib.sha256(repr(pair_key(intention)).encode()).hexdigest()
-        derived_id = "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:32]))
-        return replace(intention, id=intention.id or derived_id)
+        names = {"SourceName": intention.source_name, "DestinationName": intention.destination_name}
+        return replace(intention, id=intention.id or derive_id(names))
 
     def _encode_entry(self, entry: ConfigEntry) -> bytes:
         value: Any = self._to_go(entry, f"{entry.kind} entries", entry.name)
