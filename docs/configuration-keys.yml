@@ -150,6 +150,8 @@ etcd's API:
   etcd.wal_dir: Folder for the Raft log and snapshots of both APIs. Defaults to `raft` in `data_dir`.
   etcd.has_restored_folder: Set by the server itself on a folder of etcdutl, so that the other members of a new cluster wait for its data.
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
+  etcd.initial_cluster: >-
+    `NAME=URL` of each of the `bootstrap_expect` servers, with its node name and server port. A majority of them then creates the cluster.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.
   etcd.heartbeat_interval: Time between the heartbeats of the leader. Defaults to a tenth of the election timeout.
   etcd.enable_grpc_gateway: Whether the client port serves the JSON gateway.

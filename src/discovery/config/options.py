@@ -288,6 +288,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
     cluster_name: str = ""
+    initial_cluster: tuple[str, ...] = ()
+    """`NAME=URL` of each initial member."""
     has_restored_folder: bool = False
     election_timeout: Seconds = 0.0
     """0: `performance.raft_multiplier` decides."""
@@ -369,6 +371,8 @@ class Derived(msgspec.Struct, frozen=True, kw_only=True):
     """0: Raft's default share of the election timeout."""
     advertise_server_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
+    initial_members: dict[str, str] = {}
+    """`host:port` of each of the `bootstrap_expect` servers by name, if a majority of them may create the cluster."""
     requires_address_proofs: bool = False
     """Whether a known server moves only to an address that it has signed."""
     verifies_server_address: bool = False

@@ -23,7 +23,7 @@ from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
-from discovery.model.identifiers import ServerId, expand_wildcard
+from discovery.model.identifiers import Address, ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import (
     CAPABILITIES_TAG,
@@ -166,6 +166,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         advertise_port=options.derived.advertise_server_port,
         requires_address_proofs=options.derived.requires_address_proofs,
         bootstrap_expect=options.bootstrap_expect,
+        initial_members={name: Address(address) for name, address in options.derived.initial_members.items()},
         is_read_replica=options.read_replica,
         raft=raft_options(options),
         snapshots=snapshot_policy(options),

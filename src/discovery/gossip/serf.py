@@ -22,6 +22,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.server_members import CLUSTER_TAG
+
 from . import serf_messages
 from .broadcasts import BroadcastQueue
 from .codec import MalformedMessage, unpack
@@ -72,7 +74,6 @@ VSN: Final = bytes((1, 5, 2, 2, 5, 4))
 USER_EVENT_LIMIT_BYTES: Final = 512
 """Limit for the name and payload of a user event, and for its encoded message."""
 
-CLUSTER_TAG: Final = "cluster"
 MEMBER_OF_TAG: Final = "member_of"
 
 _RELAY_MIN_VERSION: Final = 5

@@ -29,6 +29,8 @@ EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
 
+CLUSTER_TAG: Final = "cluster"
+"""Gossip tag of a member that stores the data of a cluster, with a hash of the cluster id."""
 CLUSTER_NAME_TAG: Final = "etcd_cluster"
 """Gossip tag with a hash of the name of the cluster. Servers with different values refuse each other."""
 RESTORED_FOLDER_TAG: Final = "etcd_folder"
@@ -36,6 +38,9 @@ RESTORED_FOLDER_TAG: Final = "etcd_folder"
 
 SYNCED_TAG: Final = "synced"
 """Gossip tag of an agent that was marked as failed and has synced its checks since: the index of its critical `serfHealth`."""
+
+PLACEHOLDER_PREFIX: Final = "unstarted:"
+"""Followed by a name, the id of a voter that stands for an initial member that was absent when the cluster was created."""
 
 CONFIRMATION_TIME: Final = 0.5
 """Seconds for which gossip must report a member as failed or left before agents act on it. A live member refutes it by then."""
@@ -114,6 +119,11 @@ def parse_server(member: Member) -> ServerMember | None:
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
         capabilities=parse_capabilities(member),
     )
+
+
+def is_placeholder(server_id: ServerId) -> bool:
+    """Return whether an id in the Raft configuration is that of no server, see `server/replication/bootstrap.py`."""
+    return server_id.startswith(PLACEHOLDER_PREFIX)
 
 
 def is_current(server: ServerMember, peers: Collection[ServerId]) -> bool:

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.settings import AccessOptions
-from discovery.model.identifiers import ServerId
+from discovery.model.identifiers import Address, ServerId
 from discovery.model.records import AutopilotConfig
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.sections import Limits
@@ -53,6 +53,8 @@ class ServerOptions(GroupOptions, frozen=True, kw_only=True):
     requires_address_proofs: bool = False
     """Whether a known server moves only to an address that it has signed, see `replication/address_proofs.py`."""
     bootstrap_expect: int
+    initial_members: dict[str, Address] = {}
+    """`host:port` of each expected server by name, if a majority of them may create the cluster."""
     is_read_replica: bool = False
     rpc_hold_time: float = RPC_HOLD_TIME
     session_ttl_min: float = 10.0

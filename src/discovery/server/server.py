@@ -246,10 +246,12 @@ class Server:
             replica=self.replica,
             datacenter=self._options.datacenter,
             expect=self._options.bootstrap_expect,
+            initial_members=self._options.initial_members,
             members=self._gossip.members,
             rejected_peers=self._gossip.rejected_peers,
             wait_for_first_join=self._gossip.wait_for_first_join,
             address_of=self.raft_node.addresses.find,
+            dialer=self._dialer,
             pool=self._pool,
             log=self._log,
         )

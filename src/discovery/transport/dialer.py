@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from discovery.model.bounded_map import BoundedMap
-from discovery.model.identifiers import split_child_address
+from discovery.model.identifiers import Address, join_host_port, split_child_address
 from discovery.tasks import runtime
 
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
@@ -106,6 +106,22 @@ class Dialer:
         except OSError:
             pass
         return False
+
+    async def find_open_addresses(self, address: str, *, timeout: float) -> list[Address]:
+        """Return each `ip:port` of `host:port` that accepts a connection within `timeout` seconds."""
+        host, _, port = address.rpartition(":")
+        accepting: list[Address] = []
+
+        async def attempt(target: Address) -> None:
+            with suppress(OSError):
+                (await self._connect(target)).close()
+                accepting.append(target)
+
+        with suppress(OSError, UnicodeError):
+            async with asyncio.timeout(timeout):
+                found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+                await asyncio.gather(*(attempt(join_host_port(str(each[4][0]), int(port))) for each in found))
+        return accepting
 
     async def _connect(self, address: str) -> socket.socket:
         loop = asyncio.get_running_loop()

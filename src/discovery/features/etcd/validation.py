@@ -13,10 +13,12 @@ from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Derived, Etcd, FeatureTls, Options
 from discovery.model.duration import Duration
 from discovery.model.extras import format_install_command
+from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 from discovery.model.server_members import CLUSTER_NAME_TAG, RESTORED_FOLDER_TAG
 from discovery.model.urls import Url, parse_socket_url, parse_url, uses_tls
 
+from .settings.peers import parse_members
 from .settings.restored_folder import read_restored_folder
 
 _CLIENT_PORT: Final = 2379
@@ -62,12 +64,25 @@ def complete(options: Options, errors: ErrorCollector) -> Options:
     if etcd.metrics not in ("basic", "extensive"):
         problems.append(("metrics", f'expected "basic" or "extensive", got "{etcd.metrics}"'))
     problems += [*_check_urls(etcd)] or _check_tls(etcd)
+    try:
+        initial_members = _list_initial_members(options)
+    except ValueError as error:
+        initial_members = {}
+        problems.append(("initial_cluster", str(error)))
     for name, problem in problems:
         errors.add(f"etcd.{name}: {problem}", f"etcd.{name}")
     if not problems and not etcd.advertise_client_urls:
         reachable = (_make_reachable(url, options.advertise_addr) for url in etcd.listen_client_urls)
         etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(reachable)))
-    return replace(options, etcd=etcd, derived=_derive(etcd, options.derived))
+    return replace(options, etcd=etcd, derived=_derive(etcd, replace(options.derived, initial_members=initial_members)))
+
+
+def _list_initial_members(options: Options) -> dict[str, str]:
+    """Return `Derived.initial_members`. Empty if other keys contradict `etcd.initial_cluster`. Raises `ValueError`."""
+    members = parse_members(options.etcd.initial_cluster)
+    if options.node_name not in members or not 1 < len(members) == options.bootstrap_expect:
+        return {}
+    return {name: join_host_port(urls[0].host, urls[0].port) for name, urls in members.items()}
 
 
 def _derive(etcd: Etcd, derived: Derived) -> Derived:

@@ -7,6 +7,7 @@ from typing import Final
 
 from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import ServerId
+from discovery.model.server_members import is_placeholder
 from discovery.server.replication.replica import Replica
 from discovery.tasks import runtime
 from discovery.telemetry import fields
@@ -27,7 +28,7 @@ class ClusterIdCreator:
         """Create the id as soon as all servers of the Raft configuration are ready for it. Then wait until cancelled."""
         warn_at = asyncio.get_running_loop().time() + _WARN_AFTER_SECONDS
         while not self._replica.configuration.cluster_id:
-            others = self._replica.configuration.ids() - {self._replica.server_id}
+            others = {each for each in self._replica.configuration.ids() - {self._replica.server_id} if not is_placeholder(each)}
             if self._has_cluster_ids(others):
                 await self._create()
             elif asyncio.get_running_loop().time() >= warn_at:

@@ -14,11 +14,21 @@ A server votes in the first election only if it has written that configuration: 
 has lost its disk (`raft.core`). If it crashes before the write, a founder that has the configuration tells it again. That founder
 first asks all others, and continues only if none knows of an election. No vote and no entry can have been lost then.
 
+If the expected servers are known by name and address (etcd's `initial-cluster`), a majority of them is enough:
+
+- The configuration has a placeholder for each absent one: a voter that no server is. So every election and every entry needs a
+  majority of all initial members. Each server writes only one first configuration, so two of them cannot both have a quorum.
+- An absent member later joins like a server that has lost its disk, and the leader removes its placeholder.
+- A majority without data may also be members of an existing cluster that have lost their disks. So each founder looks for the
+  absent members itself, and not only in gossip. A member is absent only if its port accepts no connection. A server that has
+  found an existing cluster once takes part only if all initial members are present and have no data.
+
 Source: Consul's documentation of `bootstrap_expect`. The proposals are our own protocol.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
@@ -28,11 +38,21 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.requests import BootstrapReply, BootstrapRequest
-from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, find_servers
+from discovery.model.server_members import (
+    ALIVE,
+    CLUSTER_TAG,
+    LEFT,
+    PLACEHOLDER_PREFIX,
+    Member,
+    ServerMember,
+    find_servers,
+    is_placeholder,
+)
 from discovery.raft.messages import Configuration, Server
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
+from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 
 from .replica import Replica
@@ -41,6 +61,10 @@ _ACCEPTANCE_SECONDS: Final = 6.0
 """Time for which a server rejects other sets after it has accepted one."""
 _PROPOSAL_TIMEOUT: Final = _ACCEPTANCE_SECONDS / 2
 """Seconds. Well below `_ACCEPTANCE_SECONDS`, so that no acceptance expires before the configuration is written."""
+_ABSENCE_SECONDS: Final = 5.0
+"""Time for which a server looks for an initial member before it continues without it."""
+_SEARCH_VALID_SECONDS: Final = 2 * _PROPOSAL_TIMEOUT
+"""Time for which a search without a result counts. The next search, in which silent hosts time out, ends before."""
 
 
 class _NotReady(Exception):
@@ -51,7 +75,8 @@ class Bootstrap:
     """Creates the cluster when all expected servers are there.
 
     `expect` is the number of servers, 0 if this server never creates a cluster. `members` returns the LAN pool. `rejected_peers`
-    returns the addresses that gossip rejected recently, and the reasons.
+    returns the addresses that gossip rejected recently, and the reasons. `initial_members` is empty, or has the addresses of the
+    expected servers by name.
     """
 
     def __init__(
@@ -60,16 +85,20 @@ class Bootstrap:
         replica: Replica,
         datacenter: str,
         expect: int,
+        initial_members: Mapping[str, Address],
         members: Callable[[], Iterable[Member]],
         rejected_peers: Callable[[], Mapping[str, str]],
         wait_for_first_join: Callable[[], Awaitable[None]],
         address_of: Callable[[ServerId], Address],
+        dialer: Dialer,
         pool: RpcPool,
         log: logging.Logger,
     ) -> None:
         self._replica = replica
         self._datacenter = datacenter
         self._expect = expect
+        self._initial_members = initial_members
+        self._dialer = dialer
         self._members = members
         self._rejected_peers = rejected_peers
         self._wait_for_first_join = wait_for_first_join
@@ -79,6 +108,10 @@ class Bootstrap:
         self._running = False
         self._accepted: tuple[str, ...] = ()
         self._accepted_until = 0.0
+        self._first_search_at = math.inf
+        self._searched_at: dict[str, float] = {}
+        """Initial members that the latest search has not found, and the time of its end."""
+        self._has_found_cluster = False
         self._token = runtime.create_secret(16).hex()
         self.waiting_for = ""
         """Reason why there is no cluster yet, for logs and error messages."""
@@ -94,6 +127,8 @@ class Bootstrap:
             elif self._expect and self._replica.is_uninitialized:
                 # Servers that have lost their log may be enough to found a second cluster, before they know the others.
                 await self._wait_for_first_join()
+                if self._initial_members:
+                    await self._search_existing_cluster()
                 servers = self._find_founders()
                 replies = await self._propose_to_all(servers)
                 if self._write_configuration(servers):
@@ -106,7 +141,8 @@ class Bootstrap:
     def handle_request(self, request: BootstrapRequest) -> BootstrapReply:
         """Reply to a proposal, or write the configuration that a founder confirms. Raises `RequestFailed` if that is invalid."""
         replica = self._replica
-        if replica.is_uninitialized and request.token == self._token and replica.server_id in request.servers:
+        may_found = not (self._has_found_cluster and any(is_placeholder(ServerId(each)) for each in request.servers))
+        if replica.is_uninitialized and request.token == self._token and replica.server_id in request.servers and may_found:
             pairs = zip(request.servers, request.addresses, strict=False)
             self._bootstrap([Server(ServerId(server_id), Address(address)) for server_id, address in pairs])
         return msgspec.structs.replace(
@@ -119,10 +155,12 @@ class Bootstrap:
         """Accept or reject the set of servers with which another server wants to create the cluster."""
         if not self._replica.is_uninitialized:
             return BootstrapReply(peers=len(self._replica.configuration.servers) or 1)
-        known = [server.id for server in self._find_voters()]
-        if list(server_ids) != known:
-            return BootstrapReply(reason=f"it knows {len(known)} servers, which are not the same")
+        voters = self._find_voters()
+        if list(server_ids) != [server.id for server in self._add_placeholders(voters)]:
+            return BootstrapReply(reason=f"it knows {len(voters)} servers, which are not the same")
         now = asyncio.get_running_loop().time()
+        if reason := self._explain_need(self._list_absent(voters), now):
+            return BootstrapReply(reason=reason)
         if self._accepted != tuple(server_ids) and now < self._accepted_until:
             return BootstrapReply(reason="it has just accepted a different set of servers")
         self._accepted, self._accepted_until = tuple(server_ids), now + _ACCEPTANCE_SECONDS
@@ -135,6 +173,8 @@ class Bootstrap:
         servers = [server for server in find_servers(self._members(), self._datacenter) if server.voter and server.status != LEFT]
         if self._expect == 1:
             servers = [server for server in servers if server.id == self._replica.server_id]
+        elif self._initial_members:
+            servers = [server for server in servers if server.name in self._initial_members and server.status == ALIVE]
         return sorted(servers, key=lambda server: server.id)
 
     def _find_founders(self) -> list[ServerMember]:
@@ -152,17 +192,85 @@ class Bootstrap:
                 raise _NotReady(
                     f"server {server.name} ({server.rpc_address}) has failed: restart it, or remove it with force-leave"
                 )
-        if len(servers) < self._expect:
+        needed = self._expect // 2 + 1 if self._initial_members else self._expect
+        if len(servers) < needed:
             found = ", ".join(sorted(f"{server.name} ({server.rpc_address})" for server in servers)) or "none"
             rejected = "".join(f"; gossip rejected {address}: {why}" for address, why in sorted(self._rejected_peers().items()))
-            raise _NotReady(f"expected {self._expect} servers, found {len(servers)}: {found}{rejected}")
+            wanted = (
+                f"{needed} of the servers {', '.join(self._initial_members)}" if self._initial_members else f"{needed} servers"
+            )
+            raise _NotReady(f"expected {wanted}, found {len(servers)}: {found}{rejected}")
         return servers
+
+    # --- Absent initial members ---
+
+    def _list_absent(self, founders: Sequence[ServerMember]) -> list[str]:
+        return [name for name in self._initial_members if all(server.name != name for server in founders)]
+
+    def _add_placeholders(self, founders: Sequence[ServerMember]) -> list[Server]:
+        """Return the servers of the first configuration, sorted by id."""
+        servers = [Server(server.id, server.rpc_address) for server in founders]
+        servers += (
+            Server(ServerId(PLACEHOLDER_PREFIX + name), self._initial_members[name]) for name in self._list_absent(founders)
+        )
+        return sorted(servers, key=lambda server: server.id)
+
+    def _explain_need(self, absent: Sequence[str], now: float) -> str:
+        """Return why this server creates no cluster without the `absent` members, or an empty text."""
+        if absent and self._has_found_cluster:
+            return (
+                f"a cluster has existed since the start of this member, and {', '.join(absent)} may have its data: start them. "
+                "To create a new cluster instead, which loses that data, stop all members and start them again"
+            )
+        earliest = max(self._first_search_at + _ABSENCE_SECONDS, now - _SEARCH_VALID_SECONDS)
+        unsearched = [name for name in absent if self._searched_at.get(name, -math.inf) < earliest]
+        return f"still looking for {', '.join(unsearched)}" if unsearched else ""
+
+    async def _search_existing_cluster(self) -> None:
+        """Record which initial members are absent. Raises `_NotReady` if a server that is no founder may have data."""
+        loop, founders = asyncio.get_running_loop(), self._find_voters()
+        self._first_search_at = min(self._first_search_at, loop.time())
+        absent = self._list_absent(founders)
+        try:
+            await self._refuse_other_cluster([server.id for server in founders], [self._initial_members[name] for name in absent])
+        except _NotReady:
+            self._searched_at = {}
+            raise
+        self._searched_at = dict.fromkeys(absent, loop.time())
+
+    async def _refuse_other_cluster(self, founders: Sequence[ServerId], absent: Sequence[Address]) -> None:
+        """Raise `_NotReady` if a server at one of the `absent` addresses or in gossip belongs to a cluster, or may do so."""
+        known = [server for server in find_servers(self._members(), self._datacenter) if server.status != LEFT]
+        with_data = {member.name for member in self._members() if CLUSTER_TAG in member.tags}
+        if server := next((server for server in known if server.name in with_data), None):
+            self._has_found_cluster = True
+            raise _NotReady(
+                f"server {server.name} already has a cluster; waiting to be added to it. Start its servers if they are down"
+            )
+        addresses = dict.fromkeys([*absent, *(server.rpc_address for server in known if server.id not in founders)])
+        if reason := next(filter(None, await asyncio.gather(*map(self._explain_presence, addresses))), ""):
+            raise _NotReady(reason)
+
+    async def _explain_presence(self, address: Address) -> str:
+        """Return why the server at `host:port` prevents a new cluster, or an empty text."""
+        request = BootstrapRequest(datacenter=self._datacenter, servers=[])
+        for target in await self._dialer.find_open_addresses(address, timeout=_PROPOSAL_TIMEOUT):
+            try:
+                reply = await self._pool.call(target, methods.STATUS_BOOTSTRAP, request, timeout=_PROPOSAL_TIMEOUT)
+            except (NoReply, RpcError, OSError) as error:
+                # It may be busy, refuse the certificate, or run etcd.
+                return f"{address} accepts connections and may have data, but gives no valid reply: {describe_error(error)}"
+            self._has_found_cluster |= _knows_election(reply)
+            # A founder that waits for its first election has no data. Two such founders must not wait for each other.
+            if _knows_election(reply) or (reply.peers and self._replica.is_uninitialized):
+                return f"the server at {address} already has a cluster; waiting to be added to it"
+        return ""
 
     # --- Proposals ---
 
     async def _propose_to_all(self, servers: Sequence[ServerMember]) -> dict[ServerId, BootstrapReply]:
         """Return the replies of the other servers when all have accepted the set. Raises `_NotReady`."""
-        ids = [server.id for server in servers]
+        ids = [server.id for server in self._add_placeholders(servers)]
         own_reply = self.handle_proposal(ids)
         if not own_reply.agreed:
             raise _NotReady(own_reply.reason)
@@ -185,6 +293,7 @@ class Bootstrap:
                 return BootstrapReply()
             raise _NotReady(f"server {server.name} ({server.rpc_address}) cannot be reached: {describe_error(error)}") from None
         if reply.peers:
+            self._has_found_cluster |= _knows_election(reply)
             raise _NotReady(
                 f"server {server.name} already has a cluster of {reply.peers}; waiting to be added to it. "
                 "This server does not vote until a leader has sent it the log"
@@ -199,7 +308,7 @@ class Bootstrap:
             return False
         if [server.id for server in self._find_voters()] != [server.id for server in servers]:
             raise _NotReady("the servers have changed during the proposal")
-        self._bootstrap([Server(server.id, server.rpc_address) for server in servers])
+        self._bootstrap(self._add_placeholders(servers))
         return True
 
     def _bootstrap(self, servers: Sequence[Server]) -> None:
@@ -211,9 +320,12 @@ class Bootstrap:
     # --- Confirmations ---
 
     async def _ask_founders(self) -> dict[ServerId, BootstrapReply]:
-        """Return the replies of the other founders. Return none unless all have replied, and none knows of an election."""
+        """Return the replies of the other founders. Return none unless all have replied, and none knows of an election.
+
+        Raises `_NotReady` if a member that was absent knows of one.
+        """
         founders = sorted(self._replica.configuration.ids())
-        others = [server_id for server_id in founders if server_id != self._replica.server_id]
+        others = [server_id for server_id in founders if server_id != self._replica.server_id and not is_placeholder(server_id)]
         request = BootstrapRequest(datacenter=self._datacenter, servers=[])
         replies = await asyncio.gather(*(self._call(server_id, request) for server_id in others))
         harmless = {
@@ -221,7 +333,13 @@ class Bootstrap:
             for server_id, reply in zip(others, replies, strict=True)
             if reply is not None and (not reply.peers or reply.founders == founders)
         }
-        return harmless if len(harmless) == len(others) else {}
+        if len(harmless) < len(others):
+            return {}
+        absent = [server.address for server in self._replica.configuration.servers if is_placeholder(server.id)]
+        if absent and any(reply.token for reply in harmless.values()):
+            # A founder without a log may have created another cluster with them, and lost its log since.
+            await self._refuse_other_cluster(founders, absent)
+        return harmless
 
     async def _confirm_to_all(self, replies: Mapping[ServerId, BootstrapReply]) -> None:
         """Tell the founders that had no log when they replied to write the first configuration."""
@@ -248,3 +366,7 @@ class Bootstrap:
         if reason != self.waiting_for:
             self.waiting_for = reason
             self._log.info("cluster not created yet", extra=fields(reason=reason))
+
+
+def _knows_election(reply: BootstrapReply) -> bool:
+    return bool(reply.peers) and not reply.founders

@@ -5,7 +5,7 @@ from typing import Final
 
 from discovery.model.capabilities import Capability, CapabilityUnavailable
 from discovery.model.identifiers import ServerId
-from discovery.model.server_members import ServerMember, is_current
+from discovery.model.server_members import ServerMember, is_current, is_placeholder
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
@@ -42,7 +42,7 @@ class CapabilityGate:
 
     def _find_unprepared(self, capability: Capability) -> list[str]:
         """Return the servers that may not know the capability. Failed peers count, because they read the log when they return."""
-        peers = set(self._peers())
+        peers = {peer for peer in self._peers() if not is_placeholder(peer)}
         servers = [server for server in self._servers() if is_current(server, peers)]
         older = [server.name for server in servers if capability.name not in server.capabilities]
         # Gossip never tells a follower about a peer that had failed before. The leader may know that peer, so it decides.

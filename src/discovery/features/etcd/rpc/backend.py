@@ -29,6 +29,7 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.features.etcd.validation import read_retention
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
+from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
 from discovery.server.context import ServerContext
 from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks import BackgroundTasks, keep_running, runtime
@@ -152,6 +153,8 @@ class ServerBackend:
     def name_of(self, member: Member) -> str:
         if published := self.find_published(member):
             return published.name
+        if member.server and is_placeholder(member.server.id):
+            return member.server.id.removeprefix(PLACEHOLDER_PREFIX)
         # Clients take a name as the sign that an added member serves, so it waits for the client URLs.
         return self._name_of(member.server.id) if member.server and (member.has_vote or not member.announcement) else ""
 

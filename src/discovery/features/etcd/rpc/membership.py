@@ -13,7 +13,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, derive_id
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.server_members import ServerMember
+from discovery.model.server_members import ServerMember, is_placeholder
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
@@ -184,15 +184,27 @@ class Membership:
             await asyncio.sleep(_MATCH_INTERVAL)
 
     async def _match(self, member: Member) -> None:
-        if member.announcement is None:
+        if member.server and is_placeholder(member.server.id):
+            await self._match_placeholder(member, member.server)
+        elif member.announcement is None:
             return
-        if member.server is None:
+        elif member.server is None:
             # A host name may get its address only when the member starts.
             addresses = await resolve(member.announcement.peer_urls)
             if addresses != member.announcement.addresses:
                 await self._write(o.UpdateMember(member.id, addresses=addresses))
         elif member.announcement.joined_as != derive_id(member.server.id):
             await self._write(o.UpdateMember(member.id, joined_as=derive_id(member.server.id)))
+
+    async def _match_placeholder(self, member: Member, placeholder: Server) -> None:
+        """Announce an initial member that was absent, so that it may join. Remove its placeholder when it has done so."""
+        tls, announced = self._server.tls, member.announcement
+        urls = announced.peer_urls if announced else (f"{'https' if tls and tls.outgoing else 'http'}://{placeholder.address}",)
+        addresses = await resolve(urls)
+        if any(other.server not in (None, placeholder) for other in self._backend.roster.find_at(addresses)):
+            await self._replica.remove_server(placeholder.id)
+        elif announced is None or announced.addresses != addresses:
+            await self._write(o.UpdateMember(member.id, urls, addresses, joined_as=derive_id(placeholder.id)))
 
     # --- Removed servers ---
 

@@ -4,6 +4,7 @@ import ipaddress
 import os
 import socket
 import ssl
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +31,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     listen, own = _read_own_urls(values)
     _translate_addresses(values, listen, own)
     with values.reporting(_CLUSTER):
-        members = _parse_members(values.read_list(_CLUSTER, f"{name}={own}"))
+        members = parse_members(values.read_list(_CLUSTER, f"{name}={own}"))
     is_listed = any(_is_same(url, own) for url in members.pop(name, ()))
     if not is_listed:
         problem = f"expected the entry {name}={own}, from name and {_ADVERTISE}"
@@ -114,6 +115,7 @@ def _translate_cluster(values: Values, others: list[Url], *, is_listed: bool) ->
     values.ignore(f"members are not looked up. A new cluster waits until you list them in {_CLUSTER} instead", *_DISCOVERY)
     if is_new and is_complete:
         values.set("bootstrap_expect", len(others) + 1, _CLUSTER)
+        values.set("etcd.initial_cluster", values.read_list(_CLUSTER), _CLUSTER)
         values.set("etcd.cluster_name", values.read("initial-cluster-token", "etcd-cluster"), "initial-cluster-token")
     values.set("retry_join", [join_host_port(url.host, find_gossip_port(url.port)) for url in others], _CLUSTER)
     values.set("retry_interval", 5.0, _CLUSTER)
@@ -140,7 +142,7 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
         values.warn(_CLUSTER, "host names are not compared with the certificates of the members")
 
 
-def _parse_members(entries: list[str]) -> dict[str, list[Url]]:
+def parse_members(entries: Iterable[str]) -> dict[str, list[Url]]:
     """Return the peer URLs of each member. Raises `ValueError`."""
     members: dict[str, list[Url]] = {}
     for entry in entries:

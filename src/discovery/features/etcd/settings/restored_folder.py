@@ -44,4 +44,8 @@ def _describe_cluster(members: list[Member], values: Mapping[str, object]) -> di
     urls = [parse_url(text) for member in others for text in member.peer_urls[:1]]
     joins = [join_host_port(url.host, find_gossip_port(url.port)) for url in urls]
     configured = cast(list[str], values.get("retry_join", []))
-    return {"bootstrap_expect": len(members), "retry_join": list(dict.fromkeys([*configured, *joins]))}
+    return {
+        "bootstrap_expect": len(members),
+        "etcd.initial_cluster": [f"{member.name}={url}" for member in members for url in member.peer_urls],
+        "retry_join": list(dict.fromkeys([*configured, *joins])),
+    }

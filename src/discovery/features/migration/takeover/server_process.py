@@ -54,6 +54,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
         addresses=replace(options.addresses, http=(*options.addresses.http, listener)),
         bootstrap=False,
         bootstrap_expect=overrides.size,
+        # All new servers must run before the old ones stop, and the list may be outdated.
+        derived=replace(options.derived, initial_members={}),
         # The size counts this server, so it must found the cluster with the others.
         read_replica=False,
         retry_join=overrides.joins,

@@ -1,0 +1,230 @@
+"""Creation of a cluster by a majority of its initial members, in virtual time."""
+
+import random
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery.model.requests import BootstrapReply, BootstrapRequest
+from discovery.server.replication.bootstrap import Bootstrap
+from tests.cluster.agents import SEEDS, BackEnd, until
+from tests.cluster.virtual_agents import current_links, run_virtual_agents
+
+from .virtual_members import Member, create_members, encode
+
+CREATION = "attempting bootstrap"
+OBSERVATION_SECONDS = 20
+"""Several times as long as members wait for an absent one."""
+
+
+@pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
+def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
+    with run_virtual_agents(request.param) as virtual:
+        yield virtual
+
+
+@pytest.fixture
+def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Return the addresses of the host names that end with `.test`."""
+    addresses: dict[str, str] = {}
+    look_up = socket.getaddrinfo
+
+    def replacement(host: Any, *arguments: Any, **keywords: Any) -> Any:
+        if str(host).endswith(".test") and host not in addresses:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return look_up(addresses.get(host, host), *arguments, **keywords)
+
+    monkeypatch.setattr(socket, "getaddrinfo", replacement)
+    return addresses
+
+
+def count_creations(*members: Member) -> int:
+    return sum(member.log().count(CREATION) for member in members if member.log_file.exists())
+
+
+@pytest.mark.parametrize("has_names", [False, True], ids=["addresses", "names"])
+def test_majority_serves_and_a_late_member_joins_despite_authentication(
+    tmp_path: Path, hosts: dict[str, str], has_names: bool
+) -> None:
+    with create_members(tmp_path, 3, hosts=hosts if has_names else None) as members:
+        first, second, late = members
+        # As in Kubernetes, the name gets its address only when the member starts.
+        hosts.pop("c.test", None)
+        first.start().wait_for_log("expected 2 of the servers a, b, c, found 1")
+        second.start().write("early")
+        first.enable_authentication()
+        until(lambda: "cluster id created" in first.log() + second.log(), "the cluster id")
+        before = first.list_members()
+        assert (sorted(before), "clientURLs" in before["c"]) == (["a", "b", "c"], False)
+        hosts["c.test"] = late.address
+        late.start().log_in()
+        first.wait_for_members(members)
+        after = first.list_members()
+        assert after["c"]["ID"] == before["c"]["ID"]
+        assert [after[each.name]["peerURLs"] for each in members] == [
+            [each.settings["initial-advertise-peer-urls"]] for each in members
+        ]
+        until(lambda: "promoting server" in first.log() + second.log(), "the vote of the late member")
+        late.write("with all")
+        first.kill()
+        late.write("late")
+        assert (late.list_keys(), count_creations(late)) == ({"early", "with all", "late"}, 0)
+
+
+def test_absent_members_count_for_the_quorum_until_they_are_removed(tmp_path: Path) -> None:
+    with create_members(tmp_path, 5) as members:
+        first, _, third = (member.start() for member in members[:3])
+        first.write("three of five")
+        third.kill()
+        with pytest.raises(OSError, match="503"):
+            first.call("kv/put", key=encode("two of five"))
+        third.start().write("three again")
+        for name in "de":
+            first.wait_for("cluster/member/remove", ID=first.list_members()[name]["ID"])
+        third.kill()
+        first.write("two of three")
+
+
+@pytest.mark.parametrize("obstacle", ["none", "no gossip", "one link", "stopped later"])
+def test_members_without_data_create_no_cluster_beside_the_survivor(tmp_path: Path, back_end: BackEnd, obstacle: str) -> None:
+    with create_members(tmp_path, 3) as members:
+        survivor, *wiped = (member.start() for member in members)
+        survivor.write("key")
+        for member in wiped:
+            member.wipe()
+            if obstacle != "none":
+                member.flags = ("-encrypt=" + encode("another gossip key of 32 bytes.."),)
+        if obstacle == "one link":
+            current_links().silence(wiped[0], survivor)
+        for member in wiped:
+            member.start()
+        wiped[1].wait_for_log("already has a cluster")
+        if obstacle == "stopped later":
+            survivor.kill()
+        back_end.sleep(OBSERVATION_SECONDS)
+        assert count_creations(*wiped) == 2
+
+
+def test_port_that_gives_no_valid_reply_is_not_absent(tmp_path: Path, back_end: BackEnd) -> None:
+    with create_members(tmp_path, 3) as (first, second, other):
+        with socket.create_server((other.address, 2380)):
+            first.start()
+            second.start().wait_for_log("accepts connections and may have data")
+            back_end.sleep(OBSERVATION_SECONDS)
+            assert count_creations(first, second) == 0
+        first.write("key")
+
+
+def test_founder_that_misses_the_confirmation_cannot_help_two_clusters(
+    tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = Bootstrap.handle_request
+
+    def ignore_confirmation(self: Bootstrap, request: BootstrapRequest) -> BootstrapReply:
+        return handle(self, msgspec.structs.replace(request, token="") if self._replica.server_id == shared_id else request)
+
+    with create_members(tmp_path, 5) as members, monkeypatch.context() as patch:
+        left, shared, right = members[:2], members[2], members[3:]
+        shared_id = "c" * 8 + "-0000-4000-8000-" + "c" * 12
+        shared.flags = (f"-node-id={shared_id}",)
+        write = Bootstrap._write_configuration
+        patch.setattr(Bootstrap, "handle_request", ignore_confirmation)
+        patch.setattr(Bootstrap, "_write_configuration", lambda self, servers: self._replica.server_id != shared_id and write(self, servers))  # fmt: skip
+        for member in (*left, shared):
+            member.start()
+        until(lambda: count_creations(*left) == 2, "the first configuration")
+        shared.kill()
+        patch.undo()
+        current_links().silence(left, [shared, *right])
+        for member in (shared, *right):
+            member.start()
+        shared.write("right")
+        with pytest.raises(OSError, match="503"):
+            left[0].call("kv/put", key=encode("left"))
+        current_links().heal_all()
+        shared.wait_for_members(members)
+        assert [member.list_keys() for member in left] == [{"right"}] * 2
+
+
+class History:
+    """Random starts, stops, wipes and partitions. A cluster whose data is not reachable may be replaced, and no other one."""
+
+    def __init__(self, members: list[Member], rng: random.Random, back_end: BackEnd) -> None:
+        self._members, self._rng, self._back_end = members, rng, back_end
+        self._side: set[Member] = set()
+        self._keys: dict[str, set[str]] = {}
+        """Acknowledged keys, by the id of their cluster."""
+        self._holders: set[Member] = set()
+        """Members that have acknowledged a write since their last wipe."""
+        self.steps: list[str] = []
+
+    def _list_running(self) -> list[Member]:
+        return [member for member in self._members if member.process]
+
+    def change(self) -> None:
+        action = self._rng.choice(["start"] * 5 + ["wipe", "wipe", "kill", "partition", "heal"])
+        running, count = self._list_running(), self._rng.randint(1, len(self._members) // 2 + 1)
+        candidates = [member for member in self._members if action != "start" or member not in running]
+        chosen = self._rng.sample(candidates, min(count, len(candidates)))
+        self.steps.append(f"{action} {''.join(member.name for member in chosen)}")
+        if action in ("partition", "heal"):
+            self._side = set(chosen) if action == "partition" else set()
+            current_links().heal_all()
+            separate = self._rng.choice([current_links().cut, current_links().silence])
+            separate([each for each in chosen if self._side], [each for each in self._members if each not in self._side])
+            return
+        for member in chosen:
+            getattr(member, action)()
+            self._holders -= {member} if action == "wipe" else set()
+            self._back_end.sleep(self._rng.choice([0, 0, 0.3]))
+
+    def observe(self) -> None:
+        running = self._list_running()
+        # A search that has ended before the change may still lead to a cluster.
+        self._back_end.sleep(self._rng.choice([0.1, 0.5]))
+        near_data = [each for each in running if any(self._can_reach(each, holder) for holder in self._holders)]
+        creations = count_creations(*near_data)
+        self._back_end.sleep(self._rng.choice([0, 2, 5, 10]))
+        assert count_creations(*near_data) == creations, self.steps
+        serving = {cluster for member in running if (cluster := self._write_and_read(member))}
+        assert len(serving) <= 1, self.steps
+
+    def _can_reach(self, member: Member, other: Member) -> bool:
+        return other.process is not None and (member in self._side) == (other in self._side)
+
+    def _write_and_read(self, member: Member) -> str:
+        """Return the id of the cluster if the member serves."""
+        with suppress(OSError):
+            key = encode(f"{len(self.steps)}{member.name}")
+            member.call("kv/put", 0.2, key=key)
+            self._holders.add(member)
+            reply = member.call("kv/range", 0.2, key=encode("\0"), range_end=encode("\0"))
+            if cluster := str(reply["header"].get("cluster_id", "")):
+                self._keys.setdefault(cluster, set()).add(key)
+                assert self._keys[cluster] <= {pair["key"] for pair in reply["kvs"]}, self.steps
+            return cluster
+        return ""
+
+
+@pytest.mark.parametrize("number", [0, *(pytest.param(number, marks=pytest.mark.long) for number in range(1, 24))])
+def test_generated_histories_never_replace_a_reachable_cluster(
+    tmp_path: Path, back_end: BackEnd, request: pytest.FixtureRequest, number: int
+) -> None:
+    with create_members(tmp_path, (3, 5, 3, 4)[number % 4]) as members:
+        history = History(members, random.Random(request.node.name), back_end)
+        for _ in range(16):
+            history.change()
+            history.observe()
+        print(history.steps, history._keys.keys())
+        # Whatever has happened, members without any data create a cluster.
+        current_links().heal_all()
+        for member in members:
+            member.wipe()
+        for member in members[: len(members) // 2 + 1]:
+            member.start()
+        members[0].write("last")
