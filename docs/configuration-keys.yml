@@ -157,6 +157,7 @@ etcd's API:
   etcd.enable_grpc_gateway: Whether the client port serves the JSON gateway.
   etcd.require_member_add:
     Whether a new server needs `etcdctl member add` while etcd's authentication is on, or its clients need certificates.
+  etcd.advertise_peer_urls: Peer URLs that `etcdctl member list` shows for this server. Defaults to the address of its server port.
   etcd.advertise_peer_port: Port under which other agents reach `ports.server`, if it is forwarded. 0 means the same port.
   etcd.max_learners: Number of learners from which `etcdctl member add --learner` is refused.
   etcd.strict_reconfig_check: Whether `etcdctl member add` is refused while a member with a vote is down or has not started.

@@ -295,6 +295,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0
     """0: a tenth of the election timeout."""
+    advertise_peer_urls: tuple[str, ...] = ()
+    """Only for the list of members. Empty: the address of the server port."""
     advertise_peer_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
     exchange_gossip_keys: Annotated[bool, Needs("etcd", is_protection=True)] = False

@@ -149,6 +149,7 @@ def _etcd_options(options: Options) -> EtcdOptions:
     return EtcdOptions(
         name=options.node_name,
         advertise_client_urls=etcd.advertise_client_urls,
+        advertise_peer_urls=etcd.advertise_peer_urls,
         has_peer_tls=rpc_options(options).verify_outgoing,
         has_acls=options.acl.enabled,
         max_learners=etcd.max_learners,

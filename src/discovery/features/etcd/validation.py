@@ -152,10 +152,11 @@ def _check_compaction(etcd: Etcd) -> Iterator[tuple[str, str]]:
 
 
 def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    for name, is_listener in (("listen_client_urls", True), ("listen_metrics_urls", True), ("advertise_client_urls", False)):
+    for name in ("listen_client_urls", "listen_metrics_urls", "advertise_client_urls", "advertise_peer_urls"):
+        is_listener = name.startswith("listen")
         for text in getattr(etcd, name):
             try:
-                url = parse_socket_url(text) or parse_url(text)
+                url = parse_socket_url(text) or parse_url(text, allows_any_port=name == "advertise_peer_urls")
             except ValueError as error:
                 yield name, str(error)
                 continue

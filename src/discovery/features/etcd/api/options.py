@@ -22,6 +22,7 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     name: str = "default"
     """Name of this member, which is the name of the node."""
     advertise_client_urls: tuple[str, ...] = ()
+    advertise_peer_urls: tuple[str, ...] = ()
     has_peer_tls: bool = False
     """Whether connections to other servers use TLS."""
     has_acls: bool = False

@@ -311,14 +311,16 @@ class ServerBackend:
     # --- Settings of this server ---
 
     async def _keep_published(self) -> None:
-        """Keep the client URLs and the retention of this server in the store. Remove them if etcd is off here."""
+        """Keep the URLs and the retention of this server in the store. Remove them if etcd is off here."""
         etcd, log = self._etcd_options, RateLimitedLog(self._log)
         own_id = derive_id(self._options.node_id)
         wanted = absent = o.PublishMember(own_id)
         if etcd.enabled:
             retention = read_retention(etcd)
             seconds, revisions = (float(retention), 0) if etcd.auto_compaction_mode == "periodic" else (0.0, int(retention))
-            wanted = o.PublishMember(own_id, self._options.node_name, etcd.advertise_client_urls, seconds, revisions)
+            wanted = o.PublishMember(
+                own_id, self._options.node_name, etcd.advertise_client_urls, seconds, revisions, etcd.advertise_peer_urls
+            )
         while True:
             try:
                 if not self.has_caught_up:

@@ -18,6 +18,7 @@ from .values import Values, choose
 
 _LISTEN, _ADVERTISE, _CLUSTER = "listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"
 _PEER_PORT: Final = 2380
+_DEFAULT_URL: Final = f"http://localhost:{_PEER_PORT}"
 _FIRST_PORT: Final = 1024
 """Lower ports need privileges."""
 _GOSSIP_OFFSET: Final = Ports().serf_lan - _PEER_PORT
@@ -69,10 +70,12 @@ def _wrap_port(port: int) -> int:
 
 def _read_own_urls(values: Values) -> tuple[Url, Url]:
     """Return the URL on which this member listens, and the one under which the others know it."""
-    listening = _read_urls(values, _LISTEN, f"http://localhost:{_PEER_PORT}")
+    listening = _read_urls(values, _LISTEN, _DEFAULT_URL)
     first = listening[0]
     advertised = _read_urls(values, _ADVERTISE, str(first._replace(host="localhost") if is_unspecified(first.host) else first))
     own = advertised[0]
+    # Scripts compare the texts, so `localhost` must stay a name.
+    values.set("etcd.advertise_peer_urls", values.read_list(_ADVERTISE, "" if values.peek(_LISTEN) else _DEFAULT_URL), _ADVERTISE)
     listen = max(listening, key=lambda url: (url.port == own.port, url.host == own.host, not _is_loopback(url.host)))
     for name, urls, used in ((_LISTEN, listening, listen), (_ADVERTISE, advertised, own)):
         if unused := [str(url) for url in urls if url != used]:

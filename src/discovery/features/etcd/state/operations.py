@@ -115,7 +115,7 @@ class SetAlarm(Record, tag=8, frozen=True):
 
 
 class PublishMember(Record, tag=9, frozen=True):
-    """Name and client URLs of a server. Without both, the entry is removed. `member_id` is the result of `derive_id`."""
+    """Name and URLs of a server. Without name and client URLs, the entry is removed. `member_id` is from `derive_id`."""
 
     member_id: MemberId
     name: str = ""
@@ -123,6 +123,7 @@ class PublishMember(Record, tag=9, frozen=True):
     retention_seconds: float = 0.0
     retention_revisions: int = 0
     """History that automatic compaction keeps, also at a leader on which etcd is off. Both 0: all of it."""
+    peer_urls: tuple[str, ...] = ()
 
 
 class Announcement(Record, frozen=True):

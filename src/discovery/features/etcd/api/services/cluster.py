@@ -102,9 +102,10 @@ class ClusterService:
         backend, options = self._backend, self._context.options
         published = backend.find_published(member)
         name, client_urls = backend.name_of(member), published.client_urls if published else ()
+        advertised = published.peer_urls if published else ()
         if member.id == backend.member_id:
-            name, client_urls = options.name, options.advertise_client_urls
-        peer_urls = list(member.announcement.peer_urls) if member.announcement else []
+            name, client_urls, advertised = options.name, options.advertise_client_urls, options.advertise_peer_urls
+        peer_urls = list((member.announcement and member.announcement.peer_urls) or advertised)
         if member.server and not peer_urls:
             peer_urls = [f"{'https' if options.has_peer_tls else 'http'}://{member.server.address}"]
         return m.Member(ID=member.id, name=name, peerURLs=peer_urls, clientURLs=list(client_urls), isLearner=member.is_learner)
