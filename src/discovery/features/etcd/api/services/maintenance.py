@@ -88,6 +88,7 @@ class MaintenanceService:
             version=SERVER_VERSION,
             dbSize=size,
             dbSizeInUse=size,
+            dbSizeQuota=self._context.options.quota_backend_bytes or -1,
             leader=status.leader_id,
             raftIndex=status.commit_index,
             raftTerm=backend.term,
