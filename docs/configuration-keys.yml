@@ -164,6 +164,10 @@ etcd's API:
   etcd.exchange_gossip_keys: >-
     Whether servers give each other their gossip keys through the server port, which must require certificates. Without `encrypt`,
     each creates a key at its start. Client agents then cannot join.
+  etcd.peer_client_cert_file: Certificate for connections to other servers. Defaults to that of the server port.
+  etcd.peer_client_key_file: Private key of that certificate.
+  etcd.peer_cert_allowed_cn: Common names of which the certificate of another agent needs one, at the server port and in connections to servers.
+  etcd.peer_cert_allowed_hostname: Host names or IP addresses, for one of which such a certificate must be valid.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 SQL:

@@ -300,6 +300,10 @@ class Etcd(Section, frozen=True, kw_only=True):
     advertise_peer_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
     exchange_gossip_keys: Annotated[bool, Needs("etcd", is_protection=True)] = False
+    peer_client_cert_file: str = ""
+    peer_client_key_file: str = ""
+    peer_cert_allowed_cn: Annotated[tuple[str, ...], Needs("etcd", is_protection=True)] = ()
+    peer_cert_allowed_hostname: Annotated[tuple[str, ...], Needs("etcd", is_protection=True)] = ()
     verify_peer_address: Annotated[bool, Needs("etcd", is_protection=True)] = False
     require_member_add: Annotated[bool, Needs("etcd", is_protection=True)] = False
     max_learners: int = 1
@@ -379,6 +383,11 @@ class Derived(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a known server moves only to an address that it has signed."""
     verifies_server_address: bool = False
     """Whether the certificate of a server must name the address at which it was called."""
+    client_cert_file: str = ""
+    client_key_file: str = ""
+    allowed_common_names: tuple[str, ...] = ()
+    allowed_hosts: tuple[str, ...] = ()
+    """These four apply to the server port and to connections to servers, see `transport.tls.TlsOptions`."""
     exchanges_gossip_keys: bool = False
     """Whether a LAN pool without a key starts with a random one. The feature exchanges it with the other servers."""
     allows_any_node_name: bool = False

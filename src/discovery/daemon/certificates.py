@@ -161,7 +161,7 @@ def _list_files(*interfaces: TlsOptions) -> list[str]:
     """Return all certificate and key files. A directory is listed with its files, because its own version shows new ones."""
     paths: list[str] = []
     for options in interfaces:
-        paths += [options.cert_file, options.key_file, options.ca_file]
+        paths += [options.cert_file, options.key_file, options.ca_file, options.client_cert_file, options.client_key_file]
         if options.ca_path and not options.ca_file:
             paths += [options.ca_path, *map(str, sorted(Path(options.ca_path).glob("*")))]
     return list(dict.fromkeys(filter(None, paths)))
@@ -199,6 +199,10 @@ def rpc_options(options: Options) -> TlsOptions:
         verify_incoming=rpc.verify_incoming and not is_issued,
         verify_outgoing=rpc.verify_outgoing or is_issued or options.derived.verifies_server_address,
         verify_server_address=options.derived.verifies_server_address,
+        client_cert_file=options.derived.client_cert_file,
+        client_key_file=options.derived.client_key_file,
+        allowed_common_names=options.derived.allowed_common_names,
+        allowed_hosts=options.derived.allowed_hosts,
         issues_certificates=options.auto_encrypt.allow_tls and bool(rpc.cert_file),
         verify_server_hostname=rpc.verify_server_hostname,
         verify_raft_hostname=options.verify_raft_hostname,

@@ -59,6 +59,12 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     ca_path: str = ""
     cert_file: str = ""
     key_file: str = ""
+    client_cert_file: str = ""
+    client_key_file: str = ""
+    """Certificate and key for outgoing connections, if they are not `cert_file` and `key_file`."""
+    allowed_common_names: tuple[str, ...] = ()
+    allowed_hosts: tuple[str, ...] = ()
+    """Unless both are empty, the certificate of a peer needs one of these names, in both directions."""
     verify_incoming: bool = False
     verify_outgoing: bool = False
     verify_server_hostname: bool = False
@@ -143,7 +149,8 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
     if options.issues_certificates and options.cert_file:
         incoming.intermediates = _read_intermediates(options.cert_file)
     if options.verify_outgoing or options.verify_server_hostname:
-        outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, options)
+        own = msgspec.structs.replace(options, cert_file=options.client_cert_file, key_file=options.client_key_file)
+        outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, own if own.cert_file else options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
     _check_own_name(options)
     return TlsContexts(
@@ -157,7 +164,8 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
 
 def _read_files(options: TlsOptions) -> dict[str, bytes]:
     """Return `TlsContexts.files`. If a file changes before OpenSSL reads it, the agent notices that and reads all again."""
-    paths = {option: [Path(path)] for option in ("ca_file", "cert_file", "key_file") if (path := getattr(options, option))}
+    names = ("ca_file", "cert_file", "key_file", "client_cert_file", "client_key_file")
+    paths = {option: [Path(path)] for option in names if (path := getattr(options, option))}
     if options.ca_path and not options.ca_file:
         paths["ca_file"] = list_certificate_files(Path(options.ca_path))
     files = {}
@@ -298,6 +306,7 @@ def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
     context.minimum_version = _VERSIONS[options.min_version]
+    context.allowed_common_names, context.allowed_hosts = options.allowed_common_names, options.allowed_hosts
     _set_ciphers(context, options.cipher_suites)
     _load_authorities(context, options)
     _load_certificate(context, options)

@@ -6,6 +6,7 @@ A description states what is wrong with which certificate, and the setting that 
 
 import asyncio
 import contextlib
+import ipaddress
 import os
 import re
 import socket
@@ -72,6 +73,12 @@ class HandshakeRefused(Exception):
         self.setting = setting
 
 
+class _NameRefused(ssl.SSLError):
+    """Valid certificate without one of the allowed names."""
+
+    failure: TlsFailure
+
+
 _handshaking: ContextVar[socket.socket] = ContextVar("handshaking")
 """Socket whose handshake begins in this task."""
 
@@ -99,6 +106,10 @@ class _AlertingSession(ssl.SSLObject):
                     self._socket.send(self._outgoing.read())
             raise
         self._socket = None
+        if isinstance(self.context, AlertingContext) and (failure := self.context.find_name_refusal(self)):
+            refusal = _NameRefused(failure.reason)
+            refusal.failure = failure
+            raise refusal
 
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         """Return decrypted data. On a snapshot connection, treat the client's `close_notify` as if no data had arrived yet.
@@ -141,6 +152,22 @@ class AlertingContext(ssl.SSLContext):
     """Certificates in DER that this context trusts only because of `add_authorities`."""
     intermediates: Sequence[Authority] = ()
     """Intermediate authorities of the own certificate, which are valid only with a trusted root."""
+    allowed_common_names: Sequence[str] = ()
+    allowed_hosts: Sequence[str] = ()
+
+    def find_name_refusal(self, session: ssl.SSLObject) -> TlsFailure | None:
+        """Return why the verified certificate of a peer lacks an allowed name, or None. Source: etcd's options of that name."""
+        if not (self.allowed_common_names or self.allowed_hosts):
+            return None
+        certificate: Any = session.getpeercert() or {}
+        common_name = dict(field for part in certificate.get("subject", ()) for field in part).get("commonName", "")
+        if self.allowed_common_names and common_name not in self.allowed_common_names:
+            reason = f"the peer's certificate has the common name {common_name!r:.80}, which is not allowed"
+            return TlsFailure(reason, "etcd.peer_cert_allowed_cn")
+        names = certificate.get("subjectAltName", ())
+        if self.allowed_hosts and not any(_is_name_of(host, *name) for host in self.allowed_hosts for name in names):
+            return TlsFailure("the peer's certificate is valid for no allowed host", "etcd.peer_cert_allowed_hostname")
+        return None
 
     def add_authorities(self, authorities: str) -> None:
         """Trust the authorities in a PEM text, and remember which of them are new. Raises `ssl.SSLError`."""
@@ -164,6 +191,17 @@ class AlertingContext(ssl.SSLContext):
         assert isinstance(session, _AlertingSession)
         session.attach(outgoing)
         return session
+
+
+def _is_name_of(host: str, kind: str, name: object) -> bool:
+    """Return whether an alternative name of a certificate covers `host`. A wildcard stands for the first label (RFC 6125)."""
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        host = host.lower().removesuffix(".")
+        return kind == "DNS" and str(name).lower() in (host, f"*.{host.partition('.')[2]}")
+    # An invalid address in a certificate appears as a text in angle brackets.
+    return kind == "IP Address" and not str(name).startswith("<") and ipaddress.ip_address(str(name).strip()) == address
 
 
 def is_from_added_authority(session: ssl.SSLObject) -> bool:
@@ -228,6 +266,8 @@ def describe_tls_error(error: ssl.SSLError, *, verified_by: str, expected_name: 
     `verified_by` is the option that makes this agent verify the peer's certificate. `expected_name` is the name that it must
     contain.
     """
+    if isinstance(error, _NameRefused):
+        return error.failure
     if isinstance(error, ssl.SSLCertVerificationError):
         return _describe_refused_certificate(error, verified_by, expected_name)
     reason = error.reason or ""

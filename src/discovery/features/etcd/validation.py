@@ -59,8 +59,7 @@ def complete(options: Options, errors: ErrorCollector) -> Options:
     default = (str(Url(bool(etcd.cert_file), host, _CLIENT_PORT)) for host in options.client_addr)
     etcd = replace(etcd, listen_client_urls=tuple(dict.fromkeys(etcd.listen_client_urls or default)))
     problems = [*_check_agent(options), *_check_numbers(etcd), *_check_timing(etcd), *_check_compaction(etcd)]
-    if etcd.exchange_gossip_keys and not (options.tls.internal_rpc.verify_incoming and options.tls.internal_rpc.verify_outgoing):
-        problems.append(("exchange_gossip_keys", "the keys would be open to all. Set verify_incoming and verify_outgoing"))
+    problems += _check_peer_tls(options)
     if etcd.metrics not in ("basic", "extensive"):
         problems.append(("metrics", f'expected "basic" or "extensive", got "{etcd.metrics}"'))
     problems += [*_check_urls(etcd)] or _check_tls(etcd)
@@ -99,6 +98,10 @@ def _derive(etcd: Etcd, derived: Derived) -> Derived:
         # Also with mutual TLS, because etcd's clients often have certificates of the same authority.
         requires_address_proofs=etcd.require_member_add,
         verifies_server_address=etcd.verify_peer_address,
+        client_cert_file=etcd.peer_client_cert_file,
+        client_key_file=etcd.peer_client_key_file,
+        allowed_common_names=etcd.peer_cert_allowed_cn,
+        allowed_hosts=etcd.peer_cert_allowed_hostname,
         exchanges_gossip_keys=etcd.exchange_gossip_keys,
         allows_any_node_name=True,
         lan_tags=derived.lan_tags | tags,
@@ -173,6 +176,20 @@ def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
         yield "client_cert_auth", "certificates cannot be verified without etcd.trusted_ca_file, set it"
     elif etcd.trusted_ca_file and not any(map(uses_tls, (*etcd.listen_client_urls, *etcd.listen_metrics_urls))):
         yield "trusted_ca_file", "client certificates need TLS, set etcd.cert_file and use https:// in etcd.listen_client_urls"
+
+
+def _check_peer_tls(options: Options) -> Iterator[tuple[str, str]]:
+    etcd, rpc = options.etcd, options.tls.internal_rpc
+    is_mutual = rpc.verify_incoming and rpc.verify_outgoing
+    if etcd.exchange_gossip_keys and not is_mutual:
+        yield "exchange_gossip_keys", "the keys would be open to all. Set verify_incoming and verify_outgoing"
+    for name in ("peer_cert_allowed_cn", "peer_cert_allowed_hostname"):
+        if getattr(etcd, name) and not is_mutual:
+            yield name, "members need no certificates. Set peer-trusted-ca-file, or verify_incoming and verify_outgoing"
+    if etcd.peer_cert_allowed_cn and etcd.peer_cert_allowed_hostname:
+        yield "peer_cert_allowed_cn", "it excludes etcd.peer_cert_allowed_hostname, remove one"
+    if bool(etcd.peer_client_cert_file) != bool(etcd.peer_client_key_file):
+        yield "peer_client_cert_file", "set both this key and etcd.peer_client_key_file, or neither"
 
 
 # --- Warnings ---

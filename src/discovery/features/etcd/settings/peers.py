@@ -24,6 +24,8 @@ _FIRST_PORT: Final = 1024
 _GOSSIP_OFFSET: Final = Ports().serf_lan - _PEER_PORT
 _DISCOVERY: Final = ("discovery", "discovery-srv", "discovery-endpoints")
 _FILES: Final = {"peer-cert-file": "cert_file", "peer-key-file": "key_file"}
+_CLIENT_FILES: Final = ("peer-client-cert-file", "peer-client-key-file")
+_ALLOWED_NAMES: Final = ("peer-cert-allowed-cn", "peer-cert-allowed-hostname")
 _AUTHORITY, _CERT_AUTH = "peer-trusted-ca-file", "peer-client-cert-auth"
 
 
@@ -51,7 +53,8 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     if listen.has_tls:
         _translate_tls(values, [own, *others])
     else:
-        values.ignore(f"members connect without TLS. Use https:// in {_LISTEN}", *_FILES, _AUTHORITY, _CERT_AUTH)
+        unused = (*_FILES, *_CLIENT_FILES, *_ALLOWED_NAMES, _AUTHORITY, _CERT_AUTH)
+        values.ignore(f"members connect without TLS. Use https:// in {_LISTEN}", *unused)
 
 
 def find_gossip_port(peer_port: int) -> int:
@@ -129,6 +132,8 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
         if not values.read(name):
             raise values.refuse(name, f"is missing, but https:// in {_LISTEN} needs it")
         values.set(f"tls.internal_rpc.{key}", values.read(name), name)
+    for name in filter(values.peek, (*_CLIENT_FILES, *_ALLOWED_NAMES)):
+        values.set(f"etcd.{name.replace('-', '_')}", values.read(name) if name in _CLIENT_FILES else values.read_list(name), name)
     authority = values.read(_AUTHORITY)
     if values.read_bool(_CERT_AUTH) and not authority:
         raise values.refuse(_AUTHORITY, f"is missing, but {_CERT_AUTH} needs it")

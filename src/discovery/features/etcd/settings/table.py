@@ -76,6 +76,10 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_translated(Kind.TEXT, "new or existing", "initial-cluster-state"),
     **_translated(Kind.TEXT, "Name of a new cluster", "initial-cluster-token"),
     **_translated(Kind.TEXT, "File for TLS between members", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file"),
+    **_translated(Kind.TEXT, "File for TLS in connections to other members", "peer-client-cert-file", "peer-client-key-file"),
+    **_translated(
+        Kind.LIST, "Allowed names in the certificates of members", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"
+    ),
     **_translated(Kind.BOOL, "Whether members need certificates", "peer-client-cert-auth"),
     **_refused(Kind.BOOL, "certificates are not generated. Remove it, and set the files of one", "auto-tls", "peer-auto-tls"),
     **_refused(
@@ -84,7 +88,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_refused(
         Kind.LIST,
         "all certificates of the authority are accepted. Remove it, and use a separate authority",
-        *("client-cert-allowed-cn", "client-cert-allowed-hostname", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"),
+        *("client-cert-allowed-cn", "client-cert-allowed-hostname"),
     ),
     **_refused(Kind.LIST, "remove it, and require client certificates", "host-whitelist"),
     **_refused(Kind.TEXT, "TLS 1.3 cannot be turned off. Remove it", "tls-max-version"),
@@ -101,8 +105,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
         """backend-bbolt-freelist-type client-cert-file client-key-file discovery discovery-cacert discovery-cert
         discovery-endpoints discovery-fallback discovery-key discovery-password discovery-proxy discovery-srv discovery-srv-name
         discovery-token discovery-user distributed-tracing-address distributed-tracing-instance-id
-        distributed-tracing-service-name enable-v2v3 log-rotation-config-json logger peer-client-cert-file peer-client-key-file
-        v2-deprecation""",
+        distributed-tracing-service-name enable-v2v3 log-rotation-config-json logger v2-deprecation""",
     ),
     **_ignored(
         Kind.NUMBER,
