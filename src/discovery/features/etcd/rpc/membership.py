@@ -161,12 +161,24 @@ class Membership:
             )
             self._server.tasks.spawn(self._dismiss(server.id, server.rpc_address))
             return False
-        if any(member.announcement for member in roster.find_at([server.rpc_address])):
+        listed = roster.find_at([server.rpc_address])
+        if any(member.announcement for member in listed):
             return True
         # A supervisor may restart a removed member after its data was deleted. With ACLs, clients must not block addresses.
         was_removed = not self._server.identities.enabled and any(server.rpc_address in each.addresses for each in roster.removed)
         if not (needs_member_add or was_removed):
             return True
+        if listed and listed[0].server and is_placeholder(listed[0].server.id):
+            # `match_servers` is about to announce it.
+            return False
+        if listed:
+            self._limited_log.warning(
+                'server not added, it has the address of a member without its data. If it replaces that member, run "etcdctl '
+                'member remove" and then "etcdctl member add"',
+                **names,
+                member=f"{listed[0].id:x}",
+            )
+            return False
         reason = "a member with this address was removed" if was_removed else "etcd.require_member_add is set"
         self._limited_log.warning(
             'server not added, announce it with "etcdctl member add" if it belongs to this cluster', **names, reason=reason
