@@ -36,10 +36,13 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     with values.reporting(_CLUSTER):
         members = parse_members(values.read_list(_CLUSTER, f"{name}={own}"))
     is_listed = any(_is_same(url, own) for url in members.pop(name, ()))
+    # etcd reads the list, or looks the members up, only at its first start.
+    is_first_start = not any(os.access(data_dir / folder, os.F_OK) for folder in ("member", "raft"))
+    if is_first_start and (lookup := next(filter(values.peek, _DISCOVERY), "")):
+        raise values.refuse(lookup, f"is not supported: members are not looked up. Remove it, and list them in {_CLUSTER}")
     if not is_listed:
         problem = f"expected the entry {name}={own}, from name and {_ADVERTISE}"
-        # etcd reads the list only at its first start.
-        if not any(os.access(data_dir / folder, os.F_OK) for folder in ("member", "raft")):
+        if is_first_start:
             raise values.refuse(_CLUSTER, f"lacks this member: {problem}")
         values.warn(_CLUSTER, problem)
     others = [urls[0] for urls in members.values()]
@@ -47,7 +50,10 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
         raise values.refuse(_CLUSTER, "has the same URL for two members")
     _translate_cluster(values, others, is_listed=is_listed)
     if any(url.has_tls != listen.has_tls for url in (own, *others)):
-        values.warn(_CLUSTER, f"the schemes of the peer URLs differ. This member reaches only those with the scheme of {listen}")
+        problem = f"This member reaches only those with the scheme of {listen}"
+        if is_first_start and others:
+            raise values.refuse(_CLUSTER, f"has peer URLs with different schemes. {problem}: use one scheme for all")
+        values.warn(_CLUSTER, f"the schemes of the peer URLs differ. {problem}")
     # Also with TLS, because clients often have certificates of the same authority.
     values.set("etcd.require_member_add", True, _LISTEN)
     if listen.has_tls:
@@ -118,7 +124,7 @@ def _translate_cluster(values: Values, others: list[Url], *, is_listed: bool) ->
         is_new = choose(values.read("initial-cluster-state", "new"), {"new": True, "existing": False})
     # Without the list that a lookup would return, each member would start a cluster of its own.
     is_complete = is_listed and not any(map(values.peek, _DISCOVERY))
-    values.ignore(f"members are not looked up. A new cluster waits until you list them in {_CLUSTER} instead", *_DISCOVERY)
+    values.ignore(f"members are not looked up. Before a start without data, list them in {_CLUSTER} instead", *_DISCOVERY)
     if is_new and is_complete:
         values.set("bootstrap_expect", len(others) + 1, _CLUSTER)
         values.set("etcd.initial_cluster", values.read_list(_CLUSTER), _CLUSTER)

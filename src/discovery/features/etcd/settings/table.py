@@ -5,6 +5,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 EXPERIMENTAL_PREFIX: Final = "experimental-"
+_NO_V2: Final = "there is no v2 API, and its keys are not migrated. Move its clients to v3, and remove it"
 
 
 class Kind(Enum):
@@ -42,6 +43,7 @@ def _refused(kind: Kind, refusal: str, *names: str) -> dict[str, EtcdSetting]:
 
 
 def _ignored(kind: Kind, names: str) -> dict[str, EtcdSetting]:
+    """Return settings that cause a warning. Members must find each other and serve the same clients without them."""
     return dict.fromkeys(names.split(), EtcdSetting(kind))
 
 
@@ -74,6 +76,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_translated(Kind.LIST, "URL under which the other members reach this one", "initial-advertise-peer-urls"),
     **_translated(Kind.LIST, "NAME=URL of each member", "initial-cluster"),
     **_translated(Kind.TEXT, "new or existing", "initial-cluster-state"),
+    **_translated(Kind.TEXT, "Lookup of members, which stops a first start", "discovery", "discovery-srv", "discovery-endpoints"),
     **_translated(Kind.TEXT, "Name of a new cluster", "initial-cluster-token"),
     **_translated(Kind.TEXT, "File for TLS between members", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file"),
     **_translated(Kind.TEXT, "File for TLS in connections to other members", "peer-client-cert-file", "peer-client-key-file"),
@@ -92,20 +95,22 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     ),
     **_refused(Kind.LIST, "remove it, and require client certificates", "host-whitelist"),
     **_refused(Kind.TEXT, "TLS 1.3 cannot be turned off. Remove it", "tls-max-version"),
+    **_refused(Kind.BOOL, _NO_V2, "enable-v2"),
+    **_refused(Kind.TEXT, _NO_V2, "enable-v2v3"),
     **_refused(Kind.TEXT, "there is no proxy mode. Point the clients to the servers", "proxy"),
     **_ignored(
         Kind.BOOL,
         """compact-hash-check-enabled discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing
-        enable-log-rotation enable-pprof enable-v2 force-new-cluster initial-corrupt-check initial-election-tick-advance
+        enable-log-rotation enable-pprof force-new-cluster initial-corrupt-check initial-election-tick-advance
         memory-mlock peer-skip-client-san-verification pre-vote socket-reuse-address socket-reuse-port stop-grpc-service-on-defrag
         txn-mode-write-with-shared-buffer unsafe-no-fsync""",
     ),
     **_ignored(
         Kind.TEXT,
-        """backend-bbolt-freelist-type client-cert-file client-key-file discovery discovery-cacert discovery-cert
-        discovery-endpoints discovery-fallback discovery-key discovery-password discovery-proxy discovery-srv discovery-srv-name
+        """backend-bbolt-freelist-type client-cert-file client-key-file discovery-cacert discovery-cert
+        discovery-fallback discovery-key discovery-password discovery-proxy discovery-srv-name
         discovery-token discovery-user distributed-tracing-address distributed-tracing-instance-id
-        distributed-tracing-service-name enable-v2v3 log-rotation-config-json logger v2-deprecation""",
+        distributed-tracing-service-name log-rotation-config-json logger v2-deprecation""",
     ),
     **_ignored(
         Kind.NUMBER,

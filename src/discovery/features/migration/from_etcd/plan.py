@@ -153,6 +153,9 @@ def _check_server(plan: Plan) -> Iterator[str]:
             f'{plan.raft_address} is in use: end the process "migrate run-server" if an earlier run has left it, '
             "or choose another port, such as with -temporary-port."
         )
+    has_tls = options.tls.internal_rpc.verify_outgoing
+    if plan.replaced and len(plan.members) > 1 and any(member.peer_url.has_tls != has_tls for member in plan.members):
+        yield f"The new servers could not connect: give all peer URLs the scheme {'https' if has_tls else 'http'} of this member."
     if plan.replaced is None:
         known = ", ".join(str(member.peer_url) for member in plan.members)
         if not options.bootstrap_expect:
