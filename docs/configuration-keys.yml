@@ -152,6 +152,8 @@ etcd's API:
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.initial_cluster: >-
     `NAME=URL` of each of the `bootstrap_expect` servers, with its node name and server port. A majority of them then creates the cluster.
+  etcd.force_new_cluster: >-
+    Whether the server removes all other members at its start, which may lose writes. It acts again only after a start without it.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.
   etcd.heartbeat_interval: Time between the heartbeats of the leader. Defaults to a tenth of the election timeout.
   etcd.enable_grpc_gateway: Whether the client port serves the JSON gateway.

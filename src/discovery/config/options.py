@@ -291,6 +291,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     initial_cluster: tuple[str, ...] = ()
     """`NAME=URL` of each initial member."""
     has_restored_folder: bool = False
+    force_new_cluster: bool = False
     election_timeout: Seconds = 0.0
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0

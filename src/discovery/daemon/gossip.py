@@ -35,7 +35,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import KeyringRequest, KeyringResponse
-from discovery.model.server_members import CLUSTER_TAG, ALIVE, FAILED, parse_server
+from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, parse_server
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog

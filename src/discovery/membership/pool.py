@@ -36,7 +36,6 @@ from discovery.gossip.keys import INSTALL, LIST, REMOVE, USE, KeyResult
 from discovery.gossip.members import MAX_INCARNATION, Address
 from discovery.gossip.security import KeyRefused, Keyring, Protection
 from discovery.gossip.serf import (
-    CLUSTER_TAG,
     RefusedMerge,
     Serf,
     SerfOptions,
@@ -51,6 +50,7 @@ from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.errors import RequestFailed
 from discovery.model.limits import ClientQuota
 from discovery.model.records import Coordinate
+from discovery.model.server_members import CLUSTER_TAG
 from discovery.tasks import BackgroundTasks, Guard, OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
 
@@ -60,7 +60,6 @@ from .sockets import InboundConnection, UdpSocket, bind_sockets, run_stream
 from .stream_worker import StreamWorker
 
 __all__ = [
-    "CLUSTER_TAG",
     "LAN",
     "LOCAL",
     "WAN",

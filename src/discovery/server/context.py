@@ -63,6 +63,9 @@ class Protection(Protocol):
     def may_join(self, server: ServerMember) -> bool:
         """Return whether the leader may add a server, and log why not. The feature must have `starts_on_server` for this."""
 
+    def is_removed(self, server_id: ServerId) -> bool:
+        """Return whether the Raft connections of a former server are refused."""
+
 
 @dataclass(kw_only=True)
 class GroupContext:

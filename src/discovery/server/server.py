@@ -166,6 +166,7 @@ class Server:
         self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
         if self.identities.missing_copies is not None:
             self.context.on_applied.append(self.identities.missing_copies.drop_copied)
+        self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())

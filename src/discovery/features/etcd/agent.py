@@ -15,6 +15,7 @@ from discovery.daemon.errors import StartFailed, opening
 from discovery.daemon.features import AgentContext
 from discovery.model.identifiers import expand_wildcard
 from discovery.model.urls import Url, parse_socket_url, parse_url
+from discovery.server.replication.recovery import RecoveryRefused
 from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir, has_had_log
 from discovery.storage.log import LogStore
 from discovery.tasks import keep_running
@@ -25,6 +26,7 @@ from .api.monitoring.raft import RaftMeasurements
 from .api.options import EtcdOptions
 from .api.server import EtcdServer
 from .files.folder import EtcdFolder, UnusableFolder
+from .forced_cluster import ForcedCluster
 from .rpc.backend import ServerBackend
 
 _log = logging.getLogger("discovery.daemon")
@@ -69,6 +71,8 @@ def link_raft_directory(link: Path, wal_dir: Path) -> None:
 
 def prepare(agent: AgentContext) -> None:
     options = agent.options
+    if not options.dev_mode:
+        _force_new_cluster(options)
     if not options.dev_mode and Path(options.data_dir, _REMOVED_FILE).exists():
         raise StartFailed(
             f"the member has been permanently removed from the cluster. To let it join again, empty {options.data_dir} "
@@ -83,6 +87,19 @@ def prepare(agent: AgentContext) -> None:
             EtcdFolder(options.data_dir, options.etcd.wal_dir).claim()
     if options.etcd.wal_dir:
         link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
+
+
+def _force_new_cluster(options: Options) -> None:
+    forced = ForcedCluster(options.data_dir)
+    try:
+        with opening(options.data_dir):
+            if not options.etcd.force_new_cluster:
+                forced.reset()
+            elif forced.apply():
+                # Members that all start with the flag remove each other. The operator must be able to choose one of them.
+                Path(options.data_dir, _REMOVED_FILE).unlink(missing_ok=True)
+    except RecoveryRefused as refusal:
+        raise StartFailed(f"force-new-cluster: {refusal}. Set it only on the member with the newest data") from None
 
 
 @asynccontextmanager

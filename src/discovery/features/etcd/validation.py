@@ -206,11 +206,13 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not uses_tls(url):
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
+    if etcd.force_new_cluster:
+        yield "force-new-cluster: the first start with it removes all other members if this one has data. Remove it afterwards"
     is_peer_port = "ports.server" in settings and settings["ports.server"].alias
     if is_peer_port and not options.tls.internal_rpc.verify_incoming and not ip_address(options.bind_addr).is_loopback:
         yield (
-            f"the peer port {options.ports.server} is not protected: a host that reaches it can take the place of a member and get "
-            "all data. Use https:// in listen-peer-urls with peer-trusted-ca-file, or let only the members reach this port"
+            f"the peer port {options.ports.server} is not protected: a host that reaches it can take the place of a member and "
+            "get all data. Use https:// in listen-peer-urls with peer-trusted-ca-file, or let only the members reach this port"
         )
     if options.autopilot.cleanup_dead_servers and "autopilot.cleanup_dead_servers" in settings:
         yield 'autopilot.cleanup_dead_servers has no effect with etcd.enabled: remove dead servers with "etcdctl member remove"'

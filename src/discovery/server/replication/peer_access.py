@@ -37,6 +37,8 @@ class PeerAccess:
         self._create_token = create_token
         self.send_hello: Callable[[ServerId], None] = lambda server_id: None
         """Sends a `Hello` to the server with this id, at its known address."""
+        self.is_removed: Callable[[ServerId], bool] = lambda server_id: False
+        """Returns whether a server was removed for good. After a forced change, such servers may have a leader of their own."""
         self._presented: dict[ServerId, str | None] = {}
         """Cluster id in the last `Hello` of each server."""
         self._challenges: dict[ServerId, str] = {}
@@ -71,6 +73,8 @@ class PeerAccess:
         server_id = hello.server_id
         if server_id == self._raft.server_id:
             raise PeerRefused("the peer uses the id of this server: each server needs its own data_dir", "node_id")
+        if self.is_removed(server_id):
+            raise PeerRefused(f"server {server_id!r:.60} was removed from the cluster: stop it")
         hosts = self._addresses.find_hosts(server_id)
         if not hosts:
             raise PeerRefused(f"server {server_id!r:.60} is in neither the Raft configuration nor the gossip pool")

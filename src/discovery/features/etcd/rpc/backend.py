@@ -243,7 +243,8 @@ class ServerBackend:
             self._forwarding_ended.set()
 
     async def _try_barrier(self) -> None:
-        if not await self._confirm_consistency():
+        # Clients must not see or change the members before `force-new-cluster` has removed the old ones.
+        if self.membership.dropped is not None or not await self._confirm_consistency():
             raise NoLeader
         self._takeover.require_finished()
         self.has_caught_up = True

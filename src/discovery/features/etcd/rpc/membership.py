@@ -4,13 +4,14 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from discovery.features.etcd.forced_cluster import ForcedCluster
 from discovery.features.etcd.peer_urls import resolve
 from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest, EtcdReply
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.features.etcd.state.roster import Member, derive_id
+from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.server_members import ServerMember, is_placeholder
@@ -39,6 +40,15 @@ class Membership:
         self._log = server.log
         self._limited_log = RateLimitedLog(server.log)
         self._lock = asyncio.Lock()
+        options = server.agent_options
+        self._forced = ForcedCluster(options.data_dir)
+        self.dropped = self._forced.read_dropped() if options.etcd.enabled and not options.dev_mode else None
+        """Servers that `force-new-cluster` has dropped, until the log says that they are removed. Otherwise None."""
+        if self._replica.configuration.voters() != {self._replica.server_id} and self.dropped is not None:
+            # The start with the flag has failed before it changed the log.
+            self._forced.finish()
+            self._forced.reset()
+            self.dropped = None
         self.is_leaving = False
         """Whether this server was removed. It gets no further entries, so calls must fail and not wait for them."""
         self.start_leaving: Callable[[], object] | None = None
@@ -154,6 +164,8 @@ class Membership:
     def admit(self, server: ServerMember, *, needs_member_add: bool) -> bool:
         """Return whether the leader may add a server, and log why not. Tell a removed one to exit."""
         roster, names = self._backend.roster, {"server": server.name, "address": server.rpc_address}
+        if self.dropped is not None:
+            return False
         if roster.is_removed(server.id):
             self._limited_log.warning(
                 'server was removed, it needs an empty data_dir and "etcdctl member add"; that loses its own copy of the data',
@@ -187,6 +199,14 @@ class Membership:
 
     async def match_servers(self) -> None:
         """Record which servers have joined as added members, so that they keep their ids if they move. Only for the leader."""
+        while self.dropped is not None:
+            try:
+                await self._remove_dropped(self.dropped)
+            except (EtcdError, OSError) as error:
+                self._limited_log.warning(
+                    "failed to remove the members that force-new-cluster has dropped, will retry", error=error
+                )
+                await asyncio.sleep(_MATCH_INTERVAL)
         while True:
             for member in self._backend.roster.members:
                 try:
@@ -219,6 +239,25 @@ class Membership:
             await self._write(o.UpdateMember(member.id, urls, addresses, joined_as=derive_id(placeholder.id)))
 
     # --- Removed servers ---
+
+    def is_removed(self, server_id: ServerId) -> bool:
+        """Return whether a server is no longer a member, and must not become one again."""
+        is_dropped = any(server.id == server_id for server in self.dropped or ())
+        return self._replica.configuration.get(server_id) is None and (is_dropped or self._backend.roster.is_removed(server_id))
+
+    async def _remove_dropped(self, dropped: list[Server]) -> None:
+        """Record the removal of all other members, also of learners and unstarted ones. This may be repeated."""
+        await self._replica.read_barrier()
+        own_id = self._replica.server_id
+        servers = dict.fromkeys([*self._replica.configuration.servers, *dropped])
+        for member in Roster(servers, self._backend.store.announcements.values()).members:
+            if member.server is None:
+                await self._write(o.RemoveMember(member.id))
+            elif member.server.id != own_id:
+                await self._write(o.RemoveMember(member.id, derive_id(member.server.id), member.server.address))
+                await self._replica.remove_server(member.server.id)
+        await asyncio.to_thread(self._forced.finish)
+        self.dropped = None
 
     async def _dismiss(self, server_id: ServerId, address: Address) -> None:
         """Tell a removed server to exit."""

@@ -22,6 +22,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.model import methods
 from discovery.model.errors import NoLeader
+from discovery.model.identifiers import ServerId
 from discovery.model.server_members import ServerMember, find_servers
 from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
@@ -130,6 +131,9 @@ class EtcdProtection:
     def may_join(self, server: ServerMember) -> bool:
         """Return whether the leader may add a server, which then gets all data."""
         return self._membership.admit(server, needs_member_add=self._etcd.require_member_add and self._is_protected())
+
+    def is_removed(self, server_id: ServerId) -> bool:
+        return self._membership.is_removed(server_id)
 
     def _is_guarding(self) -> bool:
         return not self._options.access.enabled and (self._etcd.enabled or self._store.feature(EtcdState).store is not None)

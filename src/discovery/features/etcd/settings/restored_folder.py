@@ -41,6 +41,8 @@ def _describe_cluster(members: list[Member], values: Mapping[str, object]) -> di
     others = [member for member in members if member.name != values.get("node_name")]
     if len(others) != len(members) - 1:
         return {}
+    if values.get("etcd.force_new_cluster"):
+        return {"bootstrap_expect": 1}
     urls = [parse_url(text) for member in others for text in member.peer_urls[:1]]
     joins = [join_host_port(url.host, find_gossip_port(url.port)) for url in urls]
     configured = cast(list[str], values.get("retry_join", []))

@@ -58,7 +58,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_block(Kind.DURATION, "grpc-keepalive-min-time", "grpc-keepalive-interval", "grpc-keepalive-timeout"),
     **_block(Kind.DURATION, "watch-progress-notify-interval"),
     **_block(Kind.SECONDS, "auth-token-ttl"),
-    **_block(Kind.BOOL, "enable-grpc-gateway", "strict-reconfig-check"),
+    **_block(Kind.BOOL, "enable-grpc-gateway", "strict-reconfig-check", "force-new-cluster"),
     **_translated(Kind.LIST, "URLs that serve clients", "listen-client-urls", "listen-client-http-urls"),
     **_translated(Kind.TEXT, "File for TLS with clients", "cert-file", "key-file", "trusted-ca-file"),
     **_translated(Kind.BOOL, "Whether the common name of a client's certificate is its user", "client-cert-auth"),
@@ -101,7 +101,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_ignored(
         Kind.BOOL,
         """compact-hash-check-enabled discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing
-        enable-log-rotation enable-pprof force-new-cluster initial-corrupt-check initial-election-tick-advance
+        enable-log-rotation enable-pprof initial-corrupt-check initial-election-tick-advance
         memory-mlock peer-skip-client-san-verification pre-vote socket-reuse-address socket-reuse-port stop-grpc-service-on-defrag
         txn-mode-write-with-shared-buffer unsafe-no-fsync""",
     ),

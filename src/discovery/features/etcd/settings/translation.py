@@ -52,7 +52,6 @@ def translate(file: str, flags: Sequence[EtcdValue], *, dev: bool) -> Decoded:
     _translate_log(values)
     _translate_gates(values)
     translate_peers(values, name, Path(values.read("data-dir", f"{name}.etcd")))
-    values.ignore('to continue without a quorum, use "discovery operator recover", which may lose writes', "force-new-cluster")
     decoded = values.finish()
     if file:
         decoded.warnings.extend(f"{flag.name} has no effect, because {file} has all settings ({flag.location})" for flag in flags)
