@@ -327,6 +327,7 @@ def test_checks_change_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> N
     assert "permission denied" in check("-user=app:secret")
     assert "Connection refused" in check(f"-endpoints={fresh_address()}:2379")
     assert "in one way" in check("-node=other")
+    assert "there is no v2 API" in run_to_end(Run(tmp_path, "v2", "-dry-run", "--", *member.flags, "--enable-v2"), 1)
     assert [path.name for path in member.data_dir.iterdir()] == ["member"]
     (member.data_dir / "raft").mkdir()
     (member.data_dir / INCOMPLETE_MARKER).touch()

@@ -33,10 +33,12 @@ class Authority:
         self.file = self._write(f"{name}.pem", certificate.sign(signer._key, hashes.SHA256()))
         self._chain = Path(self.file).read_bytes() if parent else b""
 
-    def issue(self, name: str, *dns_names: str, days: float = 1, address: str = "") -> tuple[str, str]:
+    def issue(
+        self, name: str, *dns_names: str, days: float = 1, address: str = "", usage: x509.ObjectIdentifier | None = None
+    ) -> tuple[str, str]:
         """Create a certificate for 127.0.0.1, `address` and the names, which expires in `days` days. Negative: it has expired.
 
-        Return the paths of the certificate and its key.
+        Return the paths of the certificate and its key. `usage` is its only extended key usage.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         names: list[x509.GeneralName] = [x509.DNSName(dns_name) for dns_name in dns_names]
@@ -44,6 +46,8 @@ class Authority:
         alternatives = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1")), *names])
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = self._builder(subject, key, days).add_extension(alternatives, critical=False)
+        if usage:
+            certificate = certificate.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
         key_file = self._directory / f"{name}.key"
         key_file.write_text(_to_pem(key))
         return self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256())), str(key_file)

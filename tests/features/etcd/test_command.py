@@ -81,6 +81,8 @@ def test_own_settings_come_from_two_variables(tmp_path: Path) -> None:
         ("--name=a --initial-cluster=b=http://localhost:2380", {}, "lacks this member"),
         ("--feature-gates=InitialCorruptCheck", {}, "feature-gates"),
         ("--tls-max-version=TLS1.2", {}, "not supported"),
+        ("--enable-v2", {}, "no v2 API"),
+        ("--experimental-enable-v2v3=/v2", {}, "no v2 API"),
         ("", {"ETCD_AUTO_TLS": "1"}, "not supported"),
     ],
 )
@@ -100,7 +102,36 @@ def test_each_setting_without_effect_is_named() -> None:
     names = [name for name, setting in SETTINGS.items() if not (setting.key or setting.effect or setting.refusal)]
     loaded = load_command(" ".join(f"--{name}={'1s' if SETTINGS[name].kind is Kind.DURATION else '1'}" for name in names))
     assert sorted(warning.partition(" has no effect")[0] for warning in loaded.warnings) == sorted(names)
-    assert loaded.options.bootstrap_expect == 0, "a member that expects a lookup must not start a cluster of its own"
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        *(f"--{name}=example.com" for name in ("discovery", "discovery-srv", "discovery-endpoints")),
+        "--initial-cluster=default=http://localhost:2380,other=https://10.0.0.2:2380",
+    ],
+)
+def test_setting_that_forms_no_cluster_stops_only_a_first_start(tmp_path: Path, flag: str) -> None:
+    with pytest.raises(ConfigError, match=r"not looked up|different schemes"):
+        load_command(f"--data-dir={tmp_path} {flag}")
+    (tmp_path / "raft").mkdir()
+    loaded = load_command(f"--data-dir={tmp_path} {flag}")
+    assert len(loaded.warnings) == 1
+    assert loaded.options.bootstrap_expect != 1, "a member that expects others must not start a cluster of its own"
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_open"),
+    [
+        ("--listen-peer-urls=http://10.0.0.1:2380", True),
+        ("--listen-peer-urls=http://0.0.0.0:2380", True),
+        ("--listen-peer-urls=https://10.0.0.1:2380 --peer-cert-file=a --peer-key-file=a", True),
+        ("--listen-peer-urls=https://10.0.0.1:2380 --peer-cert-file=a --peer-key-file=a --peer-trusted-ca-file=a", False),
+        ("--listen-peer-urls=http://127.0.0.1:2380", False),
+    ],
+)
+def test_peer_port_that_other_hosts_may_use_causes_a_warning(flags: str, is_open: bool) -> None:
+    assert any("peer port 2380 is not protected" in warning for warning in load_command(flags).warnings) == is_open
 
 
 def test_all_flags_in_the_help_of_etcd_are_accepted_with_their_defaults() -> None:

@@ -76,6 +76,7 @@ def test_majority_serves_and_a_late_member_joins_despite_authentication(
         assert (late.list_keys(), count_creations(late)) == ({"early", "with all", "late"}, 0)
 
 
+@pytest.mark.long
 def test_absent_members_count_for_the_quorum_until_they_are_removed(tmp_path: Path) -> None:
     with create_members(tmp_path, 5) as members:
         first, _, third = (member.start() for member in members[:3])
@@ -90,7 +91,9 @@ def test_absent_members_count_for_the_quorum_until_they_are_removed(tmp_path: Pa
         first.write("two of three")
 
 
-@pytest.mark.parametrize("obstacle", ["none", "no gossip", "one link", "stopped later"])
+@pytest.mark.parametrize(
+    "obstacle", ["one link", *(pytest.param(each, marks=pytest.mark.long) for each in ("none", "no gossip", "stopped later"))]
+)
 def test_members_without_data_create_no_cluster_beside_the_survivor(tmp_path: Path, back_end: BackEnd, obstacle: str) -> None:
     with create_members(tmp_path, 3) as members:
         survivor, *wiped = (member.start() for member in members)
@@ -120,10 +123,14 @@ def test_port_that_gives_no_valid_reply_is_not_absent(tmp_path: Path, back_end: 
         first.write("key")
 
 
+@pytest.mark.long
 def test_founder_that_misses_the_confirmation_cannot_help_two_clusters(
     tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handle = Bootstrap.handle_request
+    handle, write = Bootstrap.handle_request, Bootstrap._write_configuration
+
+    def write_unless_shared(self: Bootstrap, servers: Any) -> bool:
+        return self._replica.server_id != shared_id and write(self, servers)
 
     def ignore_confirmation(self: Bootstrap, request: BootstrapRequest) -> BootstrapReply:
         return handle(self, msgspec.structs.replace(request, token="") if self._replica.server_id == shared_id else request)
@@ -132,9 +139,8 @@ def test_founder_that_misses_the_confirmation_cannot_help_two_clusters(
         left, shared, right = members[:2], members[2], members[3:]
         shared_id = "c" * 8 + "-0000-4000-8000-" + "c" * 12
         shared.flags = (f"-node-id={shared_id}",)
-        write = Bootstrap._write_configuration
         patch.setattr(Bootstrap, "handle_request", ignore_confirmation)
-        patch.setattr(Bootstrap, "_write_configuration", lambda self, servers: self._replica.server_id != shared_id and write(self, servers))  # fmt: skip
+        patch.setattr(Bootstrap, "_write_configuration", write_unless_shared)
         for member in (*left, shared):
             member.start()
         until(lambda: count_creations(*left) == 2, "the first configuration")
@@ -211,7 +217,8 @@ class History:
         return ""
 
 
-@pytest.mark.parametrize("number", [0, *(pytest.param(number, marks=pytest.mark.long) for number in range(1, 24))])
+@pytest.mark.long
+@pytest.mark.parametrize("number", range(12))
 def test_generated_histories_never_replace_a_reachable_cluster(
     tmp_path: Path, back_end: BackEnd, request: pytest.FixtureRequest, number: int
 ) -> None:

@@ -1,0 +1,63 @@
+"""The same flags and commands for members of etcd and for ours."""
+
+import json
+from pathlib import Path
+
+import pytest
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from tests.cluster.agents import fresh_address, until
+from tests.transport.certificates import Authority
+
+from .helpers import Client, etcdctl, require
+from .test_closed_ports import wait_for_log, wait_until_ready
+from .test_command import Link
+from .test_configuration_file import run_members
+
+
+def create_member(folder: Path, name: str, cluster: dict[str, str], authority: Authority, common_name: str = "peer") -> Link:
+    """Return a member whose certificates each work in one direction. The member `a` has a host name."""
+    host = cluster[name]
+    urls = {other: f"https://{'localhost' if other == 'a' else address}:2380" for other, address in cluster.items()}
+    flags = [f"--listen-client-urls=http://{host}:2379", f"--advertise-client-urls=http://{host}:2379"]
+    flags += [f"--listen-peer-urls=https://{host}:2380", f"--initial-advertise-peer-urls={urls[name]}"]
+    flags += [f"--listen-metrics-urls=http://{host}:2381", f"--initial-cluster={','.join(map('='.join, urls.items()))}"]
+    flags += [f"--peer-trusted-ca-file={authority.file}", "--peer-cert-allowed-cn=peer"]
+    for prefix, usage in (("peer", ExtendedKeyUsageOID.SERVER_AUTH), ("peer-client", ExtendedKeyUsageOID.CLIENT_AUTH)):
+        certificate, key = authority.issue(common_name, "localhost", address=host, usage=usage)
+        flags += [f"--{prefix}-cert-file={Path(certificate).rename(folder / f'{name}-{prefix}.pem')}"]
+        flags += [f"--{prefix}-key-file={Path(key).rename(folder / f'{name}-{prefix}.key')}"]
+    return Link(folder, name, *flags, address=host)
+
+
+def list_members(member: Link) -> list[tuple[str, list[str], bool]]:
+    listed = json.loads(etcdctl(member.address, "member", "list", "-w=json"))["members"]
+    return sorted((each["name"], each["peerURLs"], "clientURLs" in each) for each in listed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["etcd", "discovery"])
+def test_majority_serves_refuses_other_names_and_is_forced_apart(tmp_path: Path, program: str) -> None:
+    authority, cluster = Authority(tmp_path), {"a": "127.0.0.1", "b": fresh_address(), "c": fresh_address()}
+    first, second = (create_member(tmp_path, name, cluster, authority) for name in "ab")
+    refused = create_member(tmp_path, "c", cluster, authority, "client")
+    for member in (first, second, refused):
+        member.program = [require("etcd")] if program == "etcd" else member.program
+    urls = {"a": "https://localhost:2380", "b": f"https://{second.address}:2380", "c": f"https://{refused.address}:2380"}
+    with run_members([first, second]):
+        for member in (first, second):
+            wait_until_ready(member)
+            etcdctl(member.address, "put", "key", "value")
+        with run_members([refused]):
+            wait_for_log(first, "client certificate authentication failed" if program == "etcd" else "peer_cert_allowed_cn")
+            until(lambda: list_members(second) == [(name, [url], name != "c") for name, url in urls.items()], "the members")
+    first.flags += ("--force-new-cluster",)
+    for _ in range(2):
+        with run_members([first]):
+            wait_until_ready(first)
+            assert etcdctl(first.address, "get", "key") == "key\nvalue\n"
+            assert list_members(first) == [("a", [urls["a"]], True)]
+
+
+def test_status_has_the_quota(client: Client) -> None:
+    assert client.call("Status").dbSizeQuota == 2 << 30
