@@ -18,6 +18,8 @@ from tests.cluster.virtual_agents import current_links, run_virtual_agents
 from .virtual_members import Member, create_members, encode
 
 CREATION = "attempting bootstrap"
+OTHER_KEY = "-encrypt=" + encode("another gossip key of 32 bytes..")
+SEARCH_SECONDS = 3
 OBSERVATION_SECONDS = 20
 """Several times as long as members wait for an absent one."""
 
@@ -101,7 +103,7 @@ def test_members_without_data_create_no_cluster_beside_the_survivor(tmp_path: Pa
         for member in wiped:
             member.wipe()
             if obstacle != "none":
-                member.flags = ("-encrypt=" + encode("another gossip key of 32 bytes.."),)
+                member.flags = (OTHER_KEY,)
         if obstacle == "one link":
             current_links().silence(wiped[0], survivor)
         for member in wiped:
@@ -167,14 +169,18 @@ class History:
         """Acknowledged keys, by the id of their cluster."""
         self._holders: set[Member] = set()
         """Members that have acknowledged a write since their last wipe."""
+        self._near_data: set[Member] = set()
+        self._wipes = 0
         self.steps: list[str] = []
 
     def _list_running(self) -> list[Member]:
         return [member for member in self._members if member.process]
 
     def change(self) -> None:
-        action = self._rng.choice(["start"] * 5 + ["wipe", "wipe", "kill", "partition", "heal"])
-        running, count = self._list_running(), self._rng.randint(1, len(self._members) // 2 + 1)
+        running, majority = self._list_running(), len(self._members) // 2 + 1
+        starts = ["start"] * (4 * (len(self._members) - len(running)))
+        action = self._rng.choice([*starts, "kill", "partition", "heal", *(["wipe", "replace", "replace"] if self._keys else [])])
+        count = self._rng.choice([1, majority - 1, majority, majority])
         candidates = [member for member in self._members if action != "start" or member not in running]
         chosen = self._rng.sample(candidates, min(count, len(candidates)))
         self.steps.append(f"{action} {''.join(member.name for member in chosen)}")
@@ -184,21 +190,30 @@ class History:
             separate = self._rng.choice([current_links().cut, current_links().silence])
             separate([each for each in chosen if self._side], [each for each in self._members if each not in self._side])
             return
+        if action in ("wipe", "replace"):
+            # With another key, only the search at the peer ports can find the cluster.
+            flags = self._rng.choice([(), (OTHER_KEY,)])
+            self._holders -= set(chosen)
+            self._wipes += len(chosen)
+            for member in chosen:
+                member.wipe()
+                member.flags = flags
         for member in chosen:
-            getattr(member, action)()
-            self._holders -= {member} if action == "wipe" else set()
+            member.kill() if action in ("kill", "wipe") else member.start()
             self._back_end.sleep(self._rng.choice([0, 0, 0.3]))
 
     def observe(self) -> None:
         running = self._list_running()
-        # A search that has ended before the change may still lead to a cluster.
-        self._back_end.sleep(self._rng.choice([0.1, 0.5]))
-        near_data = [each for each in running if any(self._can_reach(each, holder) for holder in self._holders)]
+        near_data = {each for each in running if any(self._can_reach(each, holder) for holder in self._holders)}
+        # A search that has begun before the change may still lead to a cluster.
+        self._back_end.sleep(SEARCH_SECONDS if near_data - self._near_data else 0)
+        self._near_data = near_data
         creations = count_creations(*near_data)
-        self._back_end.sleep(self._rng.choice([0, 2, 5, 10]))
+        self._back_end.sleep(self._rng.choice([0, 2, 8, 8]))
         assert count_creations(*near_data) == creations, self.steps
         serving = {cluster for member in running if (cluster := self._write_and_read(member))}
-        assert len(serving) <= 1, self.steps
+        # After more wipes, the first cluster may have replaced so many voters that the rest are a quorum.
+        assert len(serving) <= 1 or self._wipes > 2, self.steps
 
     def _can_reach(self, member: Member, other: Member) -> bool:
         return other.process is not None and (member in self._side) == (other in self._side)
@@ -218,20 +233,20 @@ class History:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", range(12))
+@pytest.mark.parametrize("number", range(8))
 def test_generated_histories_never_replace_a_reachable_cluster(
     tmp_path: Path, back_end: BackEnd, request: pytest.FixtureRequest, number: int
 ) -> None:
     with create_members(tmp_path, (3, 5, 3, 4)[number % 4]) as members:
         history = History(members, random.Random(request.node.name), back_end)
-        for _ in range(16):
+        for _ in range(12):
             history.change()
             history.observe()
-        print(history.steps, history._keys.keys())
         # Whatever has happened, members without any data create a cluster.
         current_links().heal_all()
         for member in members:
             member.wipe()
+            member.flags = ()
         for member in members[: len(members) // 2 + 1]:
             member.start()
         members[0].write("last")

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import urllib.request
+import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
@@ -123,6 +124,37 @@ def test_three_members_take_over_their_folders_once(tmp_path: Path) -> None:
     with run_members(members):
         assert [read_first_answer(address) for address in addresses] == [[b"later"]] * 3
     assert all(path.read_bytes() == content for path, content in files.items())
+
+
+@pytest.mark.long
+def test_majority_of_restored_members_serves_and_the_last_one_joins(backup: Path, tmp_path: Path) -> None:
+    addresses = [fresh_address() for _ in range(3)]
+    for number in range(3):
+        restore_folder(backup, tmp_path, addresses, number)
+    late, *others = (create_member(tmp_path, addresses, number) for number in (1, 0, 2))
+
+    def run_as_root(member: Agent, *words: str) -> str:
+        until(lambda: urllib.request.urlopen(f"http://{member.address}:{ETCD_PORT}/readyz").read(), member.name, 60)
+        return etcdctl(member.address, "--user=root:secret", *words)
+
+    with run_members(others):
+        assert run_as_root(others[0], "get", "a") == "a\nsaved\n"
+        run_as_root(others[1], "put", "a", "later")
+        with run_members([late]):
+            assert run_as_root(late, "get", "a") == "a\nlater\n"
+            assert "NOT taken over" not in late.log()
+
+
+@pytest.mark.long
+def test_restored_member_with_force_new_cluster_serves_alone(tmp_path: Path) -> None:
+    file, addresses = tmp_path / "backup.db", [fresh_address() for _ in range(3)]
+    file.write_bytes(add_digest(build_file({b"key": encode_put(2, b"a", b"saved"), b"meta": {}}, 4096)))
+    restore_folder(file, tmp_path, addresses, 2)
+    member = create_member(tmp_path, addresses, 2)
+    member.flags += ("-hcl=etcd { force_new_cluster = true }",)
+    for _ in range(2):
+        with run_members([member]):
+            assert read_first_answer(member.address) == [b"saved"]
 
 
 def test_start_resumes_an_interrupted_takeover_and_takes_a_later_restore(backup: Path, tmp_path: Path) -> None:
