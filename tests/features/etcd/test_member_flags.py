@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from discovery.model.urls import parse_url
 from tests.cluster.agents import fresh_address, until
+from tests.ports import free_port
 from tests.transport.certificates import Authority
 
 from .helpers import Client, etcdctl, require
@@ -15,16 +17,15 @@ from .test_command import Link
 from .test_configuration_file import run_members
 
 
-def create_member(folder: Path, name: str, cluster: dict[str, str], authority: Authority, common_name: str = "peer") -> Link:
-    """Return a member whose certificates each work in one direction. The member `a` has a host name."""
-    host = cluster[name]
-    urls = {other: f"https://{'localhost' if other == 'a' else address}:2380" for other, address in cluster.items()}
+def create_member(folder: Path, name: str, urls: dict[str, str], authority: Authority, common_name: str = "peer") -> Link:
+    """Return a member whose certificates each work in one direction."""
+    host, listen = fresh_address(), parse_url(urls[name])
     flags = [f"--listen-client-urls=http://{host}:2379", f"--advertise-client-urls=http://{host}:2379"]
-    flags += [f"--listen-peer-urls=https://{host}:2380", f"--initial-advertise-peer-urls={urls[name]}"]
+    flags += [f"--listen-peer-urls={listen}", f"--initial-advertise-peer-urls={urls[name]}"]
     flags += [f"--listen-metrics-urls=http://{host}:2381", f"--initial-cluster={','.join(map('='.join, urls.items()))}"]
     flags += [f"--peer-trusted-ca-file={authority.file}", "--peer-cert-allowed-cn=peer"]
     for prefix, usage in (("peer", ExtendedKeyUsageOID.SERVER_AUTH), ("peer-client", ExtendedKeyUsageOID.CLIENT_AUTH)):
-        certificate, key = authority.issue(common_name, "localhost", address=host, usage=usage)
+        certificate, key = authority.issue(common_name, "localhost", address=listen.host, usage=usage)
         flags += [f"--{prefix}-cert-file={Path(certificate).rename(folder / f'{name}-{prefix}.pem')}"]
         flags += [f"--{prefix}-key-file={Path(key).rename(folder / f'{name}-{prefix}.key')}"]
     return Link(folder, name, *flags, address=host)
@@ -38,12 +39,12 @@ def list_members(member: Link) -> list[tuple[str, list[str], bool]]:
 @pytest.mark.long
 @pytest.mark.parametrize("program", ["etcd", "discovery"])
 def test_majority_serves_refuses_other_names_and_is_forced_apart(tmp_path: Path, program: str) -> None:
-    authority, cluster = Authority(tmp_path), {"a": "127.0.0.1", "b": fresh_address(), "c": fresh_address()}
-    first, second = (create_member(tmp_path, name, cluster, authority) for name in "ab")
-    refused = create_member(tmp_path, "c", cluster, authority, "client")
+    authority = Authority(tmp_path)
+    urls = {"a": f"https://localhost:{free_port()}"} | {name: f"https://{fresh_address()}:2380" for name in "bc"}
+    first, second = (create_member(tmp_path, name, urls, authority) for name in "ab")
+    refused = create_member(tmp_path, "c", urls, authority, "client")
     for member in (first, second, refused):
         member.program = [require("etcd")] if program == "etcd" else member.program
-    urls = {"a": "https://localhost:2380", "b": f"https://{second.address}:2380", "c": f"https://{refused.address}:2380"}
     with run_members([first, second]):
         for member in (first, second):
             wait_until_ready(member)
