@@ -163,10 +163,10 @@ class AlertingContext(ssl.SSLContext):
         common_name = dict(field for part in certificate.get("subject", ()) for field in part).get("commonName", "")
         if self.allowed_common_names and common_name not in self.allowed_common_names:
             reason = f"the peer's certificate has the common name {common_name!r:.80}, which is not allowed"
-            return TlsFailure(reason, "etcd.peer_cert_allowed_cn")
+            return TlsFailure(reason, "peer_cert_allowed_cn")
         names = certificate.get("subjectAltName", ())
         if self.allowed_hosts and not any(_is_name_of(host, *name) for host in self.allowed_hosts for name in names):
-            return TlsFailure("the peer's certificate is valid for no allowed host", "etcd.peer_cert_allowed_hostname")
+            return TlsFailure("the peer's certificate is valid for no allowed host", "peer_cert_allowed_hostname")
         return None
 
     def add_authorities(self, authorities: str) -> None:
