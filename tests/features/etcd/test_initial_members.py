@@ -4,6 +4,7 @@ import random
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -176,10 +177,20 @@ class History:
     def _list_running(self) -> list[Member]:
         return [member for member in self._members if member.process]
 
+    def create_cluster(self) -> None:
+        """Start at least a majority, in any order, and wait until it serves."""
+        size = len(self._members)
+        for member in self._rng.sample(self._members, self._rng.randint(size // 2 + 1, size)):
+            self.steps.append(f"create {member.start().name}")
+            self._back_end.sleep(self._rng.choice([0, 0.3, 2, 5.2]))
+        for member in self._list_running():
+            until(partial(self._write_and_read, member), f"{member.name} to serve after {self.steps}")
+        assert len(self._keys) == 1, self.steps
+
     def change(self) -> None:
         running, majority = self._list_running(), len(self._members) // 2 + 1
-        starts = ["start"] * (4 * (len(self._members) - len(running)))
-        action = self._rng.choice([*starts, "kill", "partition", "heal", *(["wipe", "replace", "replace"] if self._keys else [])])
+        starts = ["start"] * (len(self._members) - len(running))
+        action = self._rng.choice([*starts, "kill", "partition", "heal", "wipe", "replace", "replace", "replace"])
         count = self._rng.choice([1, majority - 1, majority, majority])
         candidates = [member for member in self._members if action != "start" or member not in running]
         chosen = self._rng.sample(candidates, min(count, len(candidates)))
@@ -192,7 +203,7 @@ class History:
             return
         if action in ("wipe", "replace"):
             # With another key, only the search at the peer ports can find the cluster.
-            flags = self._rng.choice([(), (OTHER_KEY,)])
+            flags = self._rng.choice([(), (OTHER_KEY,), (OTHER_KEY,)])
             self._holders -= set(chosen)
             self._wipes += len(chosen)
             for member in chosen:
@@ -233,20 +244,20 @@ class History:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", range(8))
+@pytest.mark.parametrize("number", range(6))
 def test_generated_histories_never_replace_a_reachable_cluster(
     tmp_path: Path, back_end: BackEnd, request: pytest.FixtureRequest, number: int
 ) -> None:
     with create_members(tmp_path, (3, 5, 3, 4)[number % 4]) as members:
-        history = History(members, random.Random(request.node.name), back_end)
-        for _ in range(12):
-            history.change()
-            history.observe()
-        # Whatever has happened, members without any data create a cluster.
-        current_links().heal_all()
-        for member in members:
-            member.wipe()
-            member.flags = ()
-        for member in members[: len(members) // 2 + 1]:
-            member.start()
-        members[0].write("last")
+        rng = random.Random(request.node.name)
+        # Most histories soon lose their majority for good, so several short ones find more than a long one.
+        for _ in range(3):
+            current_links().heal_all()
+            for member in members:
+                member.wipe()
+                member.flags = ()
+            history = History(members, rng, back_end)
+            history.create_cluster()
+            for _ in range(4):
+                history.change()
+                history.observe()
