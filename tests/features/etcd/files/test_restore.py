@@ -5,7 +5,6 @@ import shutil
 import subprocess
 import sys
 import urllib.request
-import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
