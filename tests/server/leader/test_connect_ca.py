@@ -88,6 +88,25 @@ async def test_rotation_wakes_clients_and_keeps_old_ones_working(tmp_path: Path,
         assert key_text not in f"{before}{after}{leaf}{shown}{caplog.text}"
 
 
+async def test_new_type_or_length_of_the_key_rotates_the_root(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1, connect_ca=OPTIONS) as cluster:
+        node = cluster.nodes[0]
+        for key_type, bits in (("ec", 384), ("rsa", 2048), ("ec", 256)):
+            old = active(await read_roots(node))
+            await configure(node, PrivateKeyType=key_type, PrivateKeyBits=bits)
+            new, leaf = active(await read_roots(node)), await sign(node)
+            assert (new.private_key_type, new.private_key_bits) == (key_type, bits)
+            for trusted in (old, new):
+                assert "chain.pem: OK" in verify(tmp_path, trusted.root_cert, leaf.cert_pem, leaf.valid_after + 10**11)
+            await configure(node, PrivateKeyType=key_type, PrivateKeyBits=str(bits), LeafCertTTL="24h")
+            assert active(await read_roots(node)).id == new.id
+        # With a given key, the two settings have no meaning.
+        await configure(node, PrivateKey=(key := certificates.create_key("ec", 384)))
+        given = await read_roots(node)
+        await configure(node, PrivateKey=key, PrivateKeyBits=521)
+        assert (await read_roots(node)).active_root_id == given.active_root_id
+
+
 async def test_root_of_the_operator_signs_certificates(tmp_path: Path) -> None:
     key = certificates.create_key("ec", 256)
     async with start_cluster(tmp_path, 1, connect_ca=OPTIONS) as cluster:

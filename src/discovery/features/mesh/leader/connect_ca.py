@@ -525,7 +525,9 @@ class CertificateAuthority:
         if is_intermediate(active):
             return self.primary is None
         if not settings.private_key:
-            return current.has_configured_key
+            # The record of a root from an old release of Consul does not describe its key.
+            present_key = (active.private_key_type or settings.key_type, active.private_key_bits or settings.key_bits)
+            return current.has_configured_key or present_key != (settings.key_type, settings.key_bits)
         if not await asyncio.to_thread((await load_certificates()).is_same_key, settings.private_key, current.private_key):
             return True
         wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
