@@ -140,6 +140,18 @@ def test_operator_reads_and_expanded_token(server: Agent) -> None:
     assert (reply["Token"]["SecretID"], reply["ExpandedPolicies"][0]["Name"]) == (ROOT, "global-management")
 
 
+def test_list_of_tokens_has_secrets_only_for_a_writer(server: Agent) -> None:
+    policy = server.http("PUT", "/v1/acl/policy", {"Name": "auditor", "Rules": 'acl = "read"'})
+    reader = server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+
+    def list_secrets(token: str) -> set[str]:
+        request = {**READ, "Token": token, "IncludeLocal": True, "IncludeGlobal": True}
+        return {each.get("SecretID", "") for each in call(server, "ACL.TokenList", request)["Tokens"]}
+
+    assert list_secrets(ROOT) == {each["SecretID"] for each in server.http("GET", "/v1/acl/tokens")} > {ROOT, reader}
+    assert list_secrets(reader) == {"<hidden>"}
+
+
 @pytest.mark.parametrize(
     "blob",
     [

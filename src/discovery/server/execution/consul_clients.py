@@ -261,6 +261,12 @@ async def _read_usage(own_datacenter: str, call: _Call) -> Document:
     return {**reply, "Usage": usage}
 
 
+async def _list_tokens(call: _Call) -> Any:
+    """Return the tokens with their secrets, if the caller may write them. Consul's agents have no field to request that."""
+    request = _to_request(await call.read() | {"IncludeSecrets": True}, a.TokenListRequest)
+    return await call.dispatch(methods.ACL_TOKEN_LIST, request)
+
+
 async def _read_expanded_token(own_datacenter: str, access: AccessOptions, node_name: str, call: _Call) -> Any:
     request = _to_request(await call.read(), a.TokenReadRequest)
     reply: Any = await call.dispatch(methods.ACL_TOKEN_READ, request)
@@ -309,6 +315,7 @@ def create_translations(
         "Operator.AutopilotSetConfiguration": translate(_set_autopilot, lambda body: b"\xa3CAS\xc3" in body),
         "Operator.AutopilotState": translate(_read_autopilot_state),
         "Operator.Usage": translate(partial(_read_usage, datacenter)),
+        "ACL.TokenList": translate(_list_tokens),
         "ACL.TokenRead": translate(
             partial(_read_expanded_token, datacenter, access, node_name), lambda body: b"\xa8Expanded\xc3" in body
         ),
