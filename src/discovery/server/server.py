@@ -15,12 +15,13 @@ from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
-from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
+from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest, TransferLeaderRequest, TransferLeaderResponse
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
+from discovery.transport.grpc.calls import Router
 from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
@@ -56,6 +57,7 @@ from .endpoints import (
 )
 from .endpoints.acl_base import AclService
 from .endpoints.comparison import StateComparer
+from .execution import consul_grpc
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
 from .features import ServerFeatures
@@ -169,7 +171,7 @@ class Server:
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
-        self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
+        self._grpc = AgentConnections(self._create_grpc_router())
         self._gate = PortGate(self.context.find_restriction, lambda: self.replica.configuration.cluster_id, log)
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
@@ -405,6 +407,15 @@ class Server:
             find_external_data=self._features.find_external_data,
             guard=self._guard,
         )
+
+    def _create_grpc_router(self) -> Router:
+        async def transfer(request: TransferLeaderRequest) -> TransferLeaderResponse:
+            await self._admit_call(methods.OPERATOR_TRANSFER_LEADER, "")
+            return await self._group.execute(methods.OPERATOR_TRANSFER_LEADER, request)
+
+        router = create_router(self.publisher, self._admit_subscription)
+        consul_grpc.add_routes(router, admit_read=self._admit_subscription, transfer=transfer)
+        return router
 
     def _create_listener(self, tls: Tls | None) -> Listener:
         batches = BatchServer(self._schema.methods, self._group.execute, self._group.execute_batch)

@@ -21,7 +21,7 @@ TLS_INSECURE: Final = 0x07
 """TLS for client agents that do not have a certificate yet. Inside is RPC, without another type byte."""
 
 GRPC: Final = 0x08
-"""gRPC, with which Consul's client agents watch the health of services."""
+"""gRPC, with which Consul's client agents watch the health of services, and make a few other calls."""
 
 RAFT: Final = 0xD1
 """Raft between our servers."""

@@ -27,6 +27,9 @@ from .go_msgpack import Buffer, DecodeError
 T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
 
+TRANSFER_LEADER_PATH: Final = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
+"""Consul has this method only in gRPC. Field 1 is the ID of the server in the request, and the success in the reply."""
+
 _TIMES: Final = ("CreatedAt", "UpdatedAt", "LegacyCreateTime", "LegacyUpdateTime", "StableSince", "LastTransitionTime")
 _DURATIONS: Final = ("ConnectTimeout", "RequestTimeout", "IdleTimeout", "LastContact")
 _STATUS_NUMBERS: Final = {name: number for number, name in STATUS_NAMES.items()}

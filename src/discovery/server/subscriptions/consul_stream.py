@@ -1,20 +1,18 @@
 """The gRPC call with which Consul's client agents, since release 1.10, watch the health of a service.
 
 After ABORTED, a client drops its instances and subscribes again. After other errors, it keeps them and sends their index.
-It finds the cause of an error, such as `ACL not found`, in the text.
 """
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
+from discovery.model.errors import ViewInvalid
 from discovery.model.requests import ServiceSpecificRequest
 from discovery.tasks import get_scheduler
 from discovery.transport.grpc.calls import Call, Router
+from discovery.transport.grpc.server_port import report_errors
 from discovery.wire import health_events
-from discovery.wire.grpc import GrpcError, Status
-from discovery.wire.protobuf import InvalidMessage
 
 from .publisher import Publisher
 from .topics import Format
@@ -24,25 +22,20 @@ MAX_CHANGE_BYTES = 4 * 2**20
 MIN_INSTANCES_TO_RESUME = 100
 """A smaller service gets a new snapshot. That costs little, and a client forgets its last error only when it gets an event."""
 _FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
-_STATUSES: Final = {ViewInvalid: Status.ABORTED, NoLeader: Status.UNAVAILABLE, RequestLimitExceeded: Status.RESOURCE_EXHAUSTED}
 _MESSAGES_PER_STEP: Final = 256
 
 
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:
-    """Return the gRPC methods of the server port. `admit` delays a call, or refuses it with `DiscoveryError`."""
+    """Return a router with the stream. `admit` delays a call, or refuses it with `DiscoveryError`."""
     router = Router()
     router.add_server_stream(health_events.SUBSCRIBE_PATH, partial(_subscribe, publisher, admit))
     return router
 
 
 async def _subscribe(publisher: Publisher, admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> None:
-    try:
+    with report_errors():
         await admit()
         await _send_events(publisher, health_events.decode_request(message), call)
-    except InvalidMessage as error:
-        raise GrpcError(Status.INVALID_ARGUMENT, str(error)) from None
-    except DiscoveryError as error:
-        raise GrpcError(_STATUSES.get(type(error), Status.UNKNOWN), str(error)) from None
 
 
 async def _send_events(publisher: Publisher, request: ServiceSpecificRequest, call: Call) -> None:

@@ -40,6 +40,9 @@ class Metadata:
     token: str = field(default="", repr=False)
     common_name: str = ""
     """Name in the verified certificate of a gRPC client, if the port reads it."""
+    min_query_index: bytes = b""
+    max_query_time: bytes = b""
+    """Headers with which Consul's agents make a call a blocking query."""
     is_anonymous: bool = field(init=False)
 
     def __post_init__(self) -> None:

@@ -44,7 +44,13 @@ def interpret_headers(
     if encoding not in ("", "identity", "gzip"):
         return _refuse(200, Status.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"')
     token = next(filter(None, map(headers.get, options.token_headers)), b"").decode("latin-1")
-    metadata = Metadata(requires_leader=headers.get(b"hasleader") == b"true", token=token, common_name=common_name)
+    metadata = Metadata(
+        requires_leader=headers.get(b"hasleader") == b"true",
+        token=token,
+        common_name=common_name,
+        min_query_index=headers.get(b"min-query-index", b""),
+        max_query_time=headers.get(b"max-query-time", b""),
+    )
     return RequestHead(route, metadata, encoding == "gzip")
 
 

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
+from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
 from discovery.model.limits import MemoryBudget
 from discovery.tasks import OrderedSet, client_address
 from discovery.transport.connection import Connection
+from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import InvalidMessage
 
 from .calls import Router
 from .connection import GrpcConnection
@@ -24,6 +29,18 @@ _OPTIONS: Final = GrpcOptions(
     keepalive_interval=60.0,
     keepalive_timeout=20.0,
 )
+_STATUSES: Final = {ViewInvalid: Status.ABORTED, NoLeader: Status.UNAVAILABLE, RequestLimitExceeded: Status.RESOURCE_EXHAUSTED}
+
+
+@contextmanager
+def report_errors() -> Iterator[None]:
+    """Raise the errors of a handler as `GrpcError`. Consul's agents find the cause, such as `ACL not found`, in the text."""
+    try:
+        yield
+    except InvalidMessage as error:
+        raise GrpcError(Status.INVALID_ARGUMENT, str(error)) from None
+    except DiscoveryError as error:
+        raise GrpcError(_STATUSES.get(type(error), Status.UNKNOWN), str(error)) from None
 
 
 class AgentConnections:

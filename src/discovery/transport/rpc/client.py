@@ -15,13 +15,13 @@ from typing import Any, Final, Generic
 import msgspec
 
 from discovery.model.errors import is_client_status
-from discovery.model.methods import Method, Reply, Request
-from discovery.tasks import start_task
+from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.tasks import load_module, start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls_handshake import describe_tls_error
-from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, yamux
+from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, protobuf, yamux
 
 from . import consul_servers
 from .backlog import caller_backlog
@@ -108,6 +108,8 @@ class RpcPool:
                 connection = connection or await self._connect(address)
                 if method in consul_servers.CALLS and await self._is_consul(connection):
                     return await self._call_consul(connection, method, body)
+                if method == OPERATOR_TRANSFER_LEADER and await self._is_consul(connection):
+                    return await self._transfer_consul_leader(address, method, body)
                 reply = await connection.call(next(self._sequence_numbers), method, body)
         except TimeoutError as error:
             sent = connection is not None
@@ -160,6 +162,17 @@ class RpcPool:
             return await asyncio.to_thread(consul_forms.to_record, reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
+
+    async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
+        """Transfer the leadership in the datacenter of this server. Consul's request cannot name another one."""
+        request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
+        call_once = (await load_module("discovery.transport.grpc.single_call")).call_once
+        message = protobuf.encode_message({1: request.id})
+        reply = await call_once(self._dialer, address, consul_forms.TRANSFER_LEADER_PATH, request.token, message)
+        try:
+            return consul_forms.to_record({"Success": bool(protobuf.Message(reply).get_integer(1))}, method.reply_type)
+        except protobuf.InvalidMessage as error:
+            raise RpcError(f"invalid reply: {error}") from error
 
     def disconnect(self, address: str) -> None:
         """Close the connection to a server that has failed, so that its calls fail at once."""

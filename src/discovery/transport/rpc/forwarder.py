@@ -31,7 +31,7 @@ from discovery.model.errors import (
     RequestLimitExceeded,
     ViewInvalid,
 )
-from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
+from discovery.model.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, Method, Reply, Request
 from discovery.model.query import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
@@ -232,7 +232,21 @@ class _Sender:
         # A blocking query or a request to a different datacenter would delay the replies to all others in its batch.
         if method.batched and request.datacenter == self._datacenter and not is_blocking(request):
             return self._batches.call(address, method, request)
+        if method == OPERATOR_TRANSFER_LEADER and request.datacenter != self._datacenter:
+            return self._send_unless_consul(address, method, request)
         return self._pool.call(address, method, request, timeout=compute_timeout(request))
+
+    async def _send_unless_consul(self, address: str, method: Method[Any, Reply], request: Any) -> Reply:
+        """Send a request for another datacenter that a Consul server would execute in its own."""
+        try:
+            async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
+                is_consul = await self._pool.is_consul(address)
+        except TimeoutError:
+            raise NoReply(address, sent=False, reason=f"no reply within {_CALL_TIMEOUT_SECONDS:g} s") from None
+        if is_consul:
+            advice = f"send the request to an agent of {request.datacenter}"
+            raise RpcError(f"Consul's servers do not forward {method} to another datacenter: {advice}", InvalidRequest.status)
+        return await self._pool.call(address, method, request, timeout=compute_timeout(request))
 
 
 class Forwarder(_Sender):
