@@ -15,7 +15,14 @@ from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
-from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest, TransferLeaderRequest, TransferLeaderResponse
+from discovery.model.requests import (
+    BootstrapReply,
+    BootstrapRequest,
+    Empty,
+    RaftRemovePeerRequest,
+    TransferLeaderRequest,
+    TransferLeaderResponse,
+)
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields

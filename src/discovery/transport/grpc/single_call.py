@@ -1,4 +1,4 @@
-"""One gRPC call to the server port of a Consul server, on a connection of its own. Load this module late: `h2` is slow to import."""
+"""One gRPC call to the server port of a Consul server, on a connection of its own. `h2` is slow to import, so load this late."""
 
 from typing import Final
 from urllib.parse import unquote
