@@ -100,6 +100,9 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     request = build_service_request(context, connect=connect, ingress=ingress)
     if "status-times" in context.params:
         request = replace(request, with_times=True)
+    # For a request with tags, Consul's servers return the instances of the service instead of its gateways.
+    if gateway_tags := request.list_required_tags() if ingress else []:
+        request = replace(request, service_tags=None, tag_filter=False)
     only_passing = "passing" in context.params
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
@@ -108,6 +111,8 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
 
     async def select() -> Selection:
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
+        if gateway_tags:
+            items = [item async for batch in in_batches(items) for item in batch if _matches(item, gateway_tags, {})]
         # The list of the reply is emptied after the response, so a shared selection needs a copy.
         return await _select_passing(items) if only_passing else Selection(list(items) if is_shared else items)
 
