@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from discovery.http.request.context import RequestContext
 from discovery.model import methods
 from discovery.model.distance import measure_from
+from discovery.model.identifiers import fold
 from discovery.model.naming import always
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
-from discovery.model.requests import DCSpecificRequest, QueryMeta
-from discovery.tasks import sort_in_steps
+from discovery.model.requests import DCSpecificRequest, QueryMeta, QuerySource
+from discovery.tasks import in_batches, sort_in_steps
 
 T = TypeVar("T")
 
@@ -26,7 +27,16 @@ async def sort_by_distance(context: RequestContext, items: list[T], node_of: Cal
     request = DCSpecificRequest(datacenter=context.datacenter, token=context.token)
     reply = await context.call(methods.COORDINATE_LIST_NODES, request)
     distance_to = measure_from(context.near, reply.coordinates)
-    return items if distance_to is None else await sort_in_steps(items, lambda item: distance_to(node_of(item)))
+    if distance_to is not None:
+        return await sort_in_steps(items, lambda item: distance_to(node_of(item)))
+    if not (context.api.identities.enabled and reply.coordinates):
+        return items
+    # The token may lack the permission for this node, which Consul does not require. The servers have its coordinate.
+    source = QuerySource(datacenter=context.datacenter, node=context.near)
+    nodes = (await context.call(methods.CATALOG_LIST_NODES, replace(request, source=source))).nodes or ()
+    order = [fold(node.node) async for batch in in_batches(nodes) for node in batch]
+    ranks = dict(zip(order, range(len(order)), strict=True))
+    return await sort_in_steps(items, lambda item: ranks.get(fold(node_of(item)), len(order)))
 
 
 def nullify_service_lists(service: NodeService) -> NodeService:
