@@ -102,6 +102,11 @@ class AclToken(Record, frozen=True, kw_only=True):
     create_index: int = always(int)
     modify_index: int = always(int)
 
+    def __post_init__(self) -> None:
+        # Consul's servers send 0, which responses must not show.
+        if self.expiration_ttl == 0:
+            msgspec.structs.force_setattr(self, "expiration_ttl", None)
+
 
 def build_token_row(token: AclToken) -> TokenRow:
     """Return the row of a token from another datacenter or from Consul, without its indexes."""
