@@ -62,6 +62,10 @@ class QueryOptions(Request, frozen=True, kw_only=True):
     stale_if_error: int = always(int)
     filter: str = always(str)
 
+    def name_consistency(self) -> str:
+        """Return the value of `QueryMeta.consistency_level` for this request."""
+        return "stale" if self.allow_stale else "consistent" if self.require_consistent else "leader"
+
 
 class QueryMeta(Record, frozen=True, kw_only=True):
     """Base of replies to read requests. `last_contact` is the time since the last message from the leader, in nanoseconds.

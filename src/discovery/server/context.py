@@ -152,7 +152,7 @@ class GroupContext:
             index=index,
             last_contact=int(self.replica.last_contact() * 1e9),
             known_leader=self.replica.known_leader,
-            consistency_level="stale" if request.allow_stale else "consistent" if request.require_consistent else "leader",
+            consistency_level=request.name_consistency(),
             **fields,
         )
 

@@ -16,6 +16,7 @@ import msgspec
 
 from discovery.model.errors import is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.tasks import load_module, start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
@@ -98,7 +99,11 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
-        return await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+        reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+        if isinstance(reply, QueryMeta) and not reply.consistency_level and isinstance(request, QueryOptions):
+            # Consul's servers leave this field to the agent that sent the request.
+            msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
+        return reply
 
     async def call_encoded(self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None) -> Reply:
         """Call a method like `call`, with a request that is already encoded. Raises `RpcError` and `NoReply`."""
