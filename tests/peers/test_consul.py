@@ -5,6 +5,8 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from ..cluster.agents import Agent, Cluster, fresh_address, running, until
 from ..cluster.watching import watch_one_change
 from ..transport.peers import find, needs
@@ -83,6 +85,27 @@ def test_killed_consul_client_becomes_failed_and_critical(tmp_path: Path) -> Non
             until(lambda: statuses(server)["real"] == 4, "the dead agent to fail", 60)
             until(lambda: server.http("GET", "/v1/health/node/real")[0]["Status"] == "critical", "serfHealth to be critical")
             assert not server.dns("web.service.consul").rr
+
+
+@pytest.mark.long
+def test_sidecar_of_a_replaced_consul_client_stays_critical(tmp_path: Path) -> None:
+    sidecar_checks = {f"service:api-sidecar-proxy:{number}" for number in (1, 2)}
+    with running(Cluster(tmp_path, 1)) as cluster:
+        server = cluster.servers[0]
+        consul = ConsulAgent(tmp_path, "real", f"-retry-join={server.address}")
+        with run_agent(consul):
+            service = {"Name": "api", "Port": 80, "Check": {"TTL": "1h"}, "Connect": {"SidecarService": {}}}
+            consul.http("PUT", "/v1/agent/service/register", service)
+        # Consul 1.16.4 deletes these files at its next start.
+        files = [file for file in consul.data_dir.glob("checks/*") if file.is_file() and "sidecar-proxy:" in file.read_text()]
+        assert len(files) == 2
+        for file in files:
+            file.unlink()
+        with run_agent(Agent(tmp_path, "real", f"-retry-join={server.address}", address=consul.address)) as ours:
+            assert ours.http("GET", "/v1/agent/checks").keys() == {"service:api", *sidecar_checks}
+            [instance] = server.http("GET", "/v1/health/connect/api")
+            assert {check["CheckID"] for check in instance["Checks"] if check["Status"] == "critical"} >= sidecar_checks
+            assert server.http("GET", "/v1/health/connect/api?passing") == []
 
 
 def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
