@@ -6,8 +6,8 @@ The steps are requests to the client's HTTP API, in order. `<name>` stands for t
 import asyncio
 import json
 import re
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -46,7 +46,7 @@ OWN_NAMES: Final = re.compile(
 )
 """Methods that no release of Consul has."""
 LATER_NAMES: Final = {"Operator.AutopilotState", "Operator.TransferLeader", "Operator.Usage"}
-"""Methods that Consul 1.8.7 lacks. `test_newer_messages.py` has their messages."""
+"""Methods that Consul 1.8.7 lacks. `test_newer_messages.py` and `tests/server/test_consul_grpc.py` have their messages."""
 
 
 class Step(NamedTuple):
@@ -62,16 +62,6 @@ class Step(NamedTuple):
 
 def entry(kind: str, name: str, **fields: Any) -> Step:
     return Step("ConfigEntry.Apply", "PUT config", "true", {"Kind": kind, "Name": name, **fields})
-
-
-def selects(request: str, kept: str, lost: str) -> Step:
-    return Step("", f"GET {request}", f"^(?!.*{lost}).*{kept}")
-
-
-def instance(name: str, *tags: str) -> Step:
-    service = {"ID": name, "Service": "api", "Tags": tags, "Connect": {"Native": True}}
-    check = {"CheckID": name, "Name": name, "ServiceID": name}
-    return Step("", "PUT catalog/register", "true", {**NODE, "Service": service, "Check": check})
 
 
 NODE: Final = {"Node": "n1", "Address": "192.0.2.1"}
@@ -201,41 +191,6 @@ STEPS: Final = (
     Step("Coordinate.ListNodes", "GET coordinate/nodes", r'"Vec":\[0.5,'),
     Step("Coordinate.Node", "GET coordinate/node/n1", r'"Vec":\[0.5,'),
 )
-SELECTION_STEPS: Final = (
-    instance("api-1", "a", "b"),
-    instance("api-2", "a"),
-    *(
-        selects(request, "api-1", "api-2")
-        for request in (
-            "health/service/api?filter=b+in+Service.Tags",
-            "health/service/api?filter=b+in+Service.Tags&index=1",
-            "health/service/api?filter=b+in+Service.Tags&cached",
-            "health/service/api?tag=a&tag=b",
-            "health/connect/api?filter=b+in+Service.Tags",
-            "health/checks/api?filter=b+in+ServiceTags",
-            "health/state/any?filter=b+in+ServiceTags",
-            "health/node/n1?filter=b+in+ServiceTags",
-            "catalog/service/api?filter=b+in+ServiceTags",
-            "catalog/service/api?tag=a&tag=b",
-            "catalog/connect/api?filter=b+in+ServiceTags",
-            "catalog/node/n1?filter=b+in+Tags",
-            "catalog/node-services/n1?filter=b+in+Tags",
-        )
-    ),
-    Step("", "GET health/checks/api?tag=b", "api-1.*api-2"),
-    selects("catalog/nodes?filter=Node==n1", '"n1"', '"server"'),
-    selects("internal/ui/nodes?filter=Node==n1", '"n1"', '"server"'),
-    selects("catalog/services?filter=ServiceName==api", '"api"', '"db"'),
-    selects("internal/ui/services?filter=Service.Service==api", '"api"', '"db"'),
-    Step("", "POST connect/intentions", "ID", {**INTENTION, "SourceName": "first"}),
-    Step("", "POST connect/intentions", "ID", {**INTENTION, "SourceName": "second"}),
-    selects("connect/intentions?filter=SourceName==first", "first", "second"),
-    Step("", "GET config/service-resolver?filter=Name==db", '"ConnectTimeout":"7s"'),
-    Step("", "GET config/service-resolver?filter=Name!=db", r"^(\[\]|null)$"),
-    Step("", "GET health/service/api?filter=Nonsense==1", 'Selector "Nonsense" is not valid', status=0),
-    Step("", "GET catalog/nodes?near=n1", r'^\[{"ID":"","Node":"n1"'),
-)
-"""Parameters that one program applies in its client, and the other in its server."""
 LAST_STEPS: Final = (
     Step("ACL.RoleDelete", "DELETE acl/role/<role>", "true"),
     Step("ACL.PolicyDelete", "DELETE acl/policy/<policy>", "true"),
@@ -245,6 +200,7 @@ LAST_STEPS: Final = (
 OUR_CLIENT_STEPS: Final = (
     Step("", "GET acl/token/<token>?expanded", '"ExpandedPolicies":.*agent_prefix'),
     Step("", "GET acl/tokens?servicename=none", r"^\[\]$"),
+    Step("", "POST operator/raft/transfer-leader", "needs a newer release of Consul", status=500),
     Step("", "GET config/mesh/mesh", "not found", status=404),
     Step("", "GET config/jwt-provider", r"^\[\]$"),
     Step("", "DELETE config/service-defaults/web?cas=1", "false"),
@@ -313,22 +269,36 @@ async def call_directly(server: Agent, ids: dict[str, str]) -> None:
                 assert re.search(fill_in(expected, ids).encode(), reply, re.DOTALL), (name, reply)
 
 
-@pytest.fixture(params=["consul_client", "consul_server"])
-def agents(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
-    server_type, client_type = (Agent, ConsulAgent) if request.param == "consul_client" else (ConsulAgent, Agent)
-    server = server_type(tmp_path, "server", "-server", "-bootstrap", SETTINGS)
-    client = client_type(tmp_path, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
+def create_pair(folder: Path, server_type: type[Agent], client_type: type[Agent]) -> tuple[Agent, Agent]:
+    server = server_type(folder, "server", "-server", "-bootstrap", SETTINGS)
+    return server, client_type(folder, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
+
+
+@contextmanager
+def run_pairs(*pairs: tuple[Agent, Agent]) -> Iterator[None]:
+    """Run servers, each with its clients."""
     with ExitStack() as stack:
-        stack.callback(server.kill)
-        stack.callback(client.kill)
-        server.start()
-        until(lambda: server.http("GET", "/v1/acl/token/self"), "the first token", 90)
-        until(lambda: server.http("GET", "/v1/connect/ca/roots")["Roots"], "the certificate authority", 90)
-        client.start()
-        until(lambda: client.http("GET", "/v1/acl/token/self"), "the client to join", 90)
-        # Consul's client refuses all tokens until it has noticed that the servers have the ACLs of release 1.4.
-        until(lambda: client.http("GET", "/v1/agent/self")["Member"]["Tags"].get("acls", "1") == "1", "the client's ACLs", 90)
-        yield server, client
+        for server in dict.fromkeys(server for server, _ in pairs):
+            stack.callback(server.start().kill)
+        for server, client in pairs:
+            wait_for(server, "acl/token/self", bool)
+            wait_for(server, "connect/ca/roots", lambda reply: reply["Roots"])
+            stack.callback(client.start().kill)
+        for _, client in pairs:
+            wait_for(client, "acl/token/self", bool)
+            # Consul's client refuses all tokens until it has noticed that the servers have the ACLs of release 1.4.
+            wait_for(client, "agent/self", lambda reply: reply["Member"]["Tags"].get("acls", "1") == "1")
+        yield
+
+
+def wait_for(agent: Agent, path: str, is_expected: Callable[[Any], object]) -> None:
+    until(lambda: is_expected(agent.http("GET", f"/v1/{path}")), f"{path} of {agent.name}", 90)
+
+
+@pytest.fixture(params=[(Agent, ConsulAgent), (ConsulAgent, Agent)], ids=["consul_client", "consul_server"])
+def agents(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
+    with run_pairs(pair := create_pair(tmp_path, *request.param)):
+        yield pair
 
 
 @needs("consul")
@@ -342,5 +312,5 @@ def test_methods_work_between_the_programs(agents: tuple[Agent, Agent]) -> None:
     settings = client.http("GET", "/v1/operator/autopilot/configuration") | {"MinQuorum": 1}
     assert client.http("PUT", f"/v1/operator/autopilot/configuration?cas={settings['ModifyIndex']}", settings) is True
     assert client.http("GET", "/v1/operator/autopilot/configuration") | {"ModifyIndex": settings["ModifyIndex"]} == settings
-    for step in (*SELECTION_STEPS, *LAST_STEPS):
+    for step in LAST_STEPS:
         run_step(client, step, ids)
