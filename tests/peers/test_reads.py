@@ -43,6 +43,7 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 """Requests for which Consul 1.8.7 may differ, by pattern: the mixed clusters that may have its result instead, and the reason."""
 NOT_SENT: Final = {
     r"query/.*near=none": "the order is random",
+    r"connect/intentions/.*dead.*token=.*dead": "the servers of 1.8.7 look for the intention before they check the token",
     r"operator/keyring.*dc=none": "Consul's servers list the keys of all datacenters, whichever one is named",
     r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers refuse two filters, but 1.8.7 sees only one",
 }
@@ -103,8 +104,8 @@ class Target(NamedTuple):
 
     def read(self, request: Request, ignored: Mapping[str, set[str]] = RELEASE_FIELDS) -> Result:
         is_consul = isinstance(self.agent, ConsulAgent)
-        if is_consul and request.path.startswith("health/ingress/"):
-            # The cache of 1.8.7 has one entry for this and for health/service.
+        if is_consul and (request.path.startswith("health/ingress/") or "near" in request.params):
+            # The cache of 1.8.7 takes these for plain reads of the service.
             request = Request(request.path, {name: value for name, value in request.params.items() if name != "cached"})
         status, headers, data = self.agent.status_of("GET", "/v1/" + fill_in(str(request), self.ids))
         if status != 200:
