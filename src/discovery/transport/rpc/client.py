@@ -100,8 +100,11 @@ class RpcPool:
         times out or is cancelled, the server cancels it too.
         """
         reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
-        if isinstance(reply, QueryMeta) and not reply.consistency_level and isinstance(request, QueryOptions):
-            # Consul's servers leave this field to the agent that sent the request.
+        if not isinstance(reply, QueryMeta) or reply.consistency_level:
+            return reply
+        # Consul's servers leave this field to the agent that sent the request. The higher levels need a leader, but the empty
+        # reply to a token without permission has no metadata at all.
+        if isinstance(request, QueryOptions) and (request.allow_stale or reply.known_leader or not reply.index):
             msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
         return reply
 
