@@ -104,8 +104,12 @@ class Target(NamedTuple):
 
     def read(self, request: Request, ignored: Mapping[str, set[str]] = RELEASE_FIELDS) -> Result:
         is_consul = isinstance(self.agent, ConsulAgent)
-        if is_consul and (request.path.startswith("health/ingress/") or "near" in request.params):
-            # The cache of 1.8.7 takes these for plain reads of the service.
+        # The cache of 1.8.7 takes these for plain reads of the service. With `consistent`, they are refused before.
+        if (
+            is_consul
+            and (request.path.startswith("health/ingress/") or "near" in request.params)
+            and "consistent" not in request.params
+        ):
             request = Request(request.path, {name: value for name, value in request.params.items() if name != "cached"})
         status, headers, data = self.agent.status_of("GET", "/v1/" + fill_in(str(request), self.ids))
         if status != 200:
