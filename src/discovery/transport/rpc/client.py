@@ -15,13 +15,14 @@ from typing import Any, Final, Generic
 import msgspec
 
 from discovery.model.errors import RequestFailed, is_client_status
-from discovery.model.methods import Method, Reply, Request
-from discovery.tasks import start_task
+from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.tasks import load_module, start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls_handshake import describe_tls_error
-from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, yamux
+from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, protobuf, yamux
 
 from . import consul_servers
 from .backlog import caller_backlog
@@ -98,7 +99,14 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
-        return await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+        reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+        if not isinstance(reply, QueryMeta) or reply.consistency_level:
+            return reply
+        # Consul's servers leave this field to the agent that sent the request. The higher levels need a leader, but the empty
+        # reply to a token without permission has no metadata at all.
+        if isinstance(request, QueryOptions) and (request.allow_stale or reply.known_leader or not reply.index):
+            msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
+        return reply
 
     async def call_encoded(self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None) -> Reply:
         """Call a method like `call`, with a request that is already encoded. Raises `RpcError` and `NoReply`."""
@@ -108,6 +116,8 @@ class RpcPool:
                 connection = connection or await self._connect(address)
                 if method in consul_servers.CALLS and await self._is_consul(connection):
                     return await self._call_consul(connection, method, body)
+                if method == OPERATOR_TRANSFER_LEADER and await self._is_consul(connection):
+                    return await self._transfer_consul_leader(address, method, body)
                 reply = await connection.call(next(self._sequence_numbers), method, body)
         except TimeoutError as error:
             sent = connection is not None
@@ -162,6 +172,17 @@ class RpcPool:
             raise RpcError(f"codec.decoder: {error}") from error
         except RequestFailed as error:
             raise RpcError(error.text, error.status) from None
+
+    async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
+        """Transfer the leadership in the datacenter of this server. Consul's request cannot name another one."""
+        request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
+        call_once = (await load_module("discovery.transport.grpc.single_call")).call_once
+        message = protobuf.encode_message({1: request.id})
+        reply = await call_once(self._dialer, address, consul_forms.TRANSFER_LEADER_PATH, request.token, message)
+        try:
+            return consul_forms.to_record({"Success": bool(protobuf.Message(reply).get_integer(1))}, method.reply_type)
+        except protobuf.InvalidMessage as error:
+            raise RpcError(f"invalid reply: {error}") from error
 
     def disconnect(self, address: str) -> None:
         """Close the connection to a server that has failed, so that its calls fail at once."""
