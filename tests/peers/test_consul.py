@@ -132,3 +132,18 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
         assert client.wait() == 0
         until(lambda: statuses(server)["ours"] == 3, "Consul to see that our client left")
         until(lambda: server.http("GET", "/v1/catalog/node/ours") is None, "Consul to deregister it")
+
+
+def test_consul_client_denies_intentions_whose_conditions_it_lacks(tmp_path: Path) -> None:
+    with (
+        run_agent(Agent(tmp_path, "ours", "-server", "-bootstrap")) as server,
+        run_agent(ConsulAgent(tmp_path, "real", f"-retry-join={server.address}")) as consul,
+    ):
+        keys = {"Remote": {"URI": "https://example.com/keys"}}
+        server.http("PUT", "/v1/config", {"Kind": "jwt-provider", "Name": "p", "JSONWebKeySet": keys})
+        entry = {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Action": "allow"}]}
+        request = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
+        server.http("PUT", "/v1/config", entry)
+        until(lambda: consul.http("POST", "/v1/agent/connect/authorize", request)["Authorized"], "the permission")
+        server.http("PUT", "/v1/config", {**entry, "JWT": {"Providers": [{"Name": "p"}]}})
+        until(lambda: not consul.http("POST", "/v1/agent/connect/authorize", request)["Authorized"], "the denial", 10)

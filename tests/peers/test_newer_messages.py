@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, Final
 
 import msgpack
 import pytest
 
 from discovery.model import methods
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, find_consul_release
 from discovery.transport.connection_types import RPC
 from discovery.transport.rpc import consul_servers
 from discovery.wire import consul_forms, msgpack_rpc
@@ -116,6 +118,27 @@ def test_matches_have_jwt_requirement_and_no_sources_of_peers(server: Agent) -> 
     finally:
         change(server, "service-intentions", {"Name": "guarded"}, "delete")
         change(server, "jwt-provider", provider, "delete")
+
+
+@pytest.mark.parametrize("header", [{"Contains": "b"}, {"Exact": "b", "IgnoreCase": True}])
+def test_match_with_a_newer_condition_on_a_header_is_a_denial(server: Agent, header: dict[str, Any]) -> None:
+    assert change(server, "service-defaults", {"Name": "headers", "Protocol": "http"}) is True
+    sources = [
+        {"Name": name, "Permissions": [{"Action": "allow", "HTTP": {"Header": [{"Name": "a", **condition}]}}]}
+        for name, condition in (("newer", header), ("older", {"Exact": "b"}))
+    ]
+    assert change(server, "service-intentions", {"Name": "headers", "Sources": sources}) is True
+    match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "headers"}]}
+    [found] = call(server, "Intention.Match", {**READ, "Match": match})["Matches"]
+    assert [(each.get("Action", ""), bool(each.get("Permissions"))) for each in found] == [("deny", False), ("", True)]
+
+
+def test_caller_has_the_oldest_release_that_it_may_run() -> None:
+    agents = [("a", "1.16.4:ab12", ALIVE), ("b", "1.15.2", ALIVE), ("b", "1.20.1", ALIVE), ("c", "1.8.7", FAILED)]
+    members: list[Any] = [SimpleNamespace(address=host, tags={"build": build}, status=status) for host, build, status in agents]
+    members.append(SimpleNamespace(address="d", tags={"build": "1.16.4:", CAPABILITIES_TAG: ""}, status=ALIVE))
+    assert [find_consul_release(members, host) for host in "abcd"] == [(1, 16, 4), (1, 15, 2), (1, 8, 7), (1, 15, 2)]
+    assert find_consul_release(members[-1:], "d") is None
 
 
 def test_wildcard_intention_matches_with_token_of_one_service(server: Agent) -> None:

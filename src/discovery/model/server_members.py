@@ -3,6 +3,7 @@
 Source: tags that Consul agents send (role, dc, id, port, bootstrap, expect, vsn, raft_vsn, build).
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Protocol
 
@@ -88,6 +89,23 @@ class ServerMember(msgspec.Struct, frozen=True):
 
 def parse_capabilities(member: Member) -> frozenset[str]:
     return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
+
+
+def parse_consul_release(tags: Mapping[str, str]) -> tuple[int, ...]:
+    """Return the numbers of the release of Consul that a member reports. They are missing if it reports none."""
+    return tuple(map(int, re.findall(r"\d{1,9}", tags.get("build", "").partition(":")[0])[:3]))
+
+
+def find_consul_release(members: Iterable[Member], host: str) -> tuple[int, ...] | None:
+    """Return the oldest release of Consul that a call from `host` may come from, or None if no member runs Consul.
+
+    Any running agent may be the caller if none has this address, because addresses can be translated.
+    """
+    agents = [each for each in members if CAPABILITIES_TAG not in each.tags]
+    running = [each for each in agents if each.status == ALIVE]
+    # After a restart, an agent can call before gossip reports that it is alive.
+    candidates = [each for each in running if each.address == host] or running + [each for each in agents if each.address == host]
+    return min((parse_consul_release(each.tags) for each in candidates), default=None)
 
 
 def is_read_replica(tags: Mapping[str, str]) -> bool:

@@ -436,6 +436,7 @@ class Server:
             access=options.access,
             node_name=options.node_name,
             has_tag_on_all_servers=self._datacenters.has_tag_on_all_servers,
+            members=self._gossip.members,
         )
         subscriptions = RpcSubscriptions(self.publisher, self.replica, self._admit_subscription)
         rpc = self._rpc = RpcServer(

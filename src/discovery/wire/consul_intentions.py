@@ -35,6 +35,8 @@ _KIND_OF_FIELD: Final = {
     "IgnoreCase": "rate-limit",
 }
 """Newer fields of `service-intentions`. Each release that knows the kind of entry also knows the field."""
+_RELEASE_OF_CONDITION: Final = {"JWT": (1, 16), "Contains": (1, 20, 1), "IgnoreCase": (1, 20, 1)}
+"""Release since which all agents enforce a field. Before 1.9, they deny for `Permissions`, because there is no `Action`."""
 _REMOTE_FIELDS: Final = frozenset({"Peer", "SamenessGroup"})
 _DERIVED_ID_PREFIX: Final = "00000000-"
 
@@ -57,6 +59,13 @@ def restrict_entry(entry: Document, kinds: Collection[str]) -> Document | None:
         if not unknown & _REMOTE_FIELDS:
             sources.append({**source, "Action": "deny", "Permissions": None} if unknown else source)
     return {**entry, "Sources": sources} if sources else None
+
+
+def restrict_match(intention: Document, release: tuple[int, ...]) -> Document:
+    """Return an intention with a local source for an agent of this release, which decides about connections with it."""
+    if all(release >= _RELEASE_OF_CONDITION[field] for field in find_newer_fields(intention)):
+        return intention
+    return {**intention, "Action": "deny", "Permissions": None, "JWT": None}
 
 
 def has_remote_source(intention: Document) -> bool:

@@ -5,7 +5,7 @@ Each is translated to our methods, so the rules for tokens, forwarding and block
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -19,10 +19,10 @@ from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.requests import Empty, QueryMeta
-from discovery.model.server_members import ENTRY_INTENTIONS_TAG
+from discovery.model.server_members import ENTRY_INTENTIONS_TAG, Member, find_consul_release
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.backlog import caller_backlog
-from discovery.transport.rpc.server import Dispatch, Translation
+from discovery.transport.rpc.server import Dispatch, Translation, caller
 from discovery.wire import bounded_decode, consul_intentions, go_msgpack
 from discovery.wire import consul_forms as forms
 from discovery.wire.consul_forms import Document
@@ -30,6 +30,8 @@ from discovery.wire.consul_forms import Document
 _NO_FILTER: Final[Document] = {"Filter": ""}
 """For methods that ignore the filter in Consul, but are translated to one that applies it."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
+_NEWEST_KNOWN_RELEASE: Final = (1, 16, 4)
+"""Release that is assumed for a caller if no agent of this datacenter runs Consul."""
 
 
 class _Call:
@@ -269,11 +271,12 @@ async def _get_intention(call: _Call) -> Any:
     raise NotFound("Intention not found")
 
 
-async def _match_intentions(call: _Call) -> Any:
+async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call) -> Any:
     """Return the intentions by which Consul's agents decide about connections.
 
     They take the JWT requirement of an entry from each of its intentions. Sources of other clusters are left out: none can
-    connect, and releases before 1.13 would take them for local services.
+    connect, and releases before 1.13 would take them for local services. The request does not show which conditions
+    the agent enforces, so its release is taken from gossip.
     """
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
@@ -285,6 +288,11 @@ async def _match_intentions(call: _Call) -> Any:
             for entry in (await call.execute("ConfigEntry.Get", query))["Entries"]:
                 requirements[name] = entry.get("JWT")
         matches = [[{**each, "JWT": requirements.get(each["DestinationName"])} for each in found] for found in matches]
+    if consul_intentions.find_newer_fields(matches):
+        connection = caller.get()
+        release = find_consul_release(members(), connection.peer_host if connection else "")
+        release = _NEWEST_KNOWN_RELEASE if release is None else release
+        matches = [[consul_intentions.restrict_match(each, release) for each in found] for found in matches]
     return {**reply, "Matches": matches}
 
 
@@ -365,6 +373,7 @@ def create_translations(
     access: AccessOptions,
     node_name: str,
     has_tag_on_all_servers: Callable[[str], bool] = lambda _tag: True,
+    members: Callable[[], Iterable[Member]] = tuple,
 ) -> dict[str, Translation]:
     """Return the translation for each of Consul's methods that needs one. `known` are our methods."""
 
@@ -377,7 +386,7 @@ def create_translations(
         "Operator.ServerHealth": translate(partial(_convert, "Operator.ServerHealth")),
         "Intention.List": translate(partial(_list_intentions, has_tag_on_all_servers)),
         "Intention.Apply": translate(_apply_intention, lambda body: bool(_GO_TIME.search(body))),
-        "Intention.Match": translate(_match_intentions),
+        "Intention.Match": translate(partial(_match_intentions, members)),
         "Intention.Get": translate(_get_intention),
         "ConfigEntry.Apply": translate(_apply_entry, forms.is_blob),
         "ConfigEntry.Delete": translate(_delete_entry),

@@ -1,6 +1,5 @@
 """Agents and proxies that work with Consul's servers, but would not work with ours."""
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
@@ -10,7 +9,7 @@ from discovery.cli.errors import CommandError
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import fold
-from discovery.model.server_members import ALIVE, CAPABILITIES_TAG
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
 
 from .plan import Plan
 
@@ -45,7 +44,7 @@ def _check_members(members: Iterable[MemberInfo], config: Mapping[str, Any]) -> 
         is_server = tags.get("role") == "consul"
         if member.status != ALIVE or CAPABILITIES_TAG in tags or (is_server and tags.get("dc") == config["Datacenter"]):
             continue
-        release = tuple(map(int, re.findall(r"\d{1,9}", build)[:2]))
+        release = parse_consul_release(tags)[:2]
         if not _OLDEST <= release <= _NEWEST:
             expected = " to ".join(f"{major}.{minor}" for major, minor in (_OLDEST, _NEWEST))
             advice = "Their requests were never tried with our servers" if is_server else _REPLACE
