@@ -65,6 +65,22 @@ def test_consul_keeps_every_field_that_is_written_for_it(tmp_path: Path) -> None
         assert [row for row in saved.sections[name] if getattr(row, "node", "") != "real"] == rows, name
 
 
+def test_templates_that_would_end_consul_are_losses(tmp_path: Path) -> None:
+    kept = [(r"^(?P<a_1>\pL\p{Lu}\\C)\(?<", "${ match(10) }$${a}$$${name.full}$")]
+    lost = [(pattern, "a") for pattern in ("(?<a>b)", "(?P<é>b)", r"\C", r"\P{^Toto}")]
+    lost += [("", text) for text in ("${match(08)}", "${match(99999999999999999999)}", "$$${a}", "${\x1cname.full}")]
+    with run_agent(Agent(tmp_path, "ours", "-dev")) as ours:
+        for number, (pattern, text) in enumerate(kept + lost):
+            template = {"Type": "name_prefix_match", "Regexp": pattern}
+            ours.http("POST", "/v1/query", {"Name": f"q{number}", "Template": template, "Service": {"Service": "a", "Tags": [text]}})
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+    with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
+        until(lambda: consul.put("key", b""), "Consul to accept writes")
+        consul.http("PUT", "/v1/snapshot", b"".join(export.pack()))
+        assert [query["Name"] for query in consul.http("GET", "/v1/query")] == ["q0"]
+    assert [loss.partition(": ")[2] for loss in export.describe_losses()] == ["q1, q2, q3, q4, q5 and 3 more"]
+
+
 def read_steps() -> dict[int, list[str]]:
     """Return the commands of the page by the number of their step."""
     section = (DOCS / "coming-from-consul.md").read_text().partition("\n## Return to Consul\n")[2].partition("\n### ")[0]

@@ -24,6 +24,12 @@ takes quadratic time."""
 _MATCH: Final = re.compile(r"match\((\d+)\)")
 _VARIABLE_NAMES: Final = frozenset({"name.full", "name.prefix", "name.suffix", "agent.segment"})
 
+_CONSUL_VARIABLE: Final = "|".join([*map(re.escape, sorted(_VARIABLE_NAMES)), r"match\((?:0|[1-9][0-9]{0,8})\)"])
+_CONSUL_TEXT: Final = re.compile(rf"(?:[^$]|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*+")
+"""Consul reads each `$$` as one character, and numbers with a leading zero as octal."""
+_CONSUL_PATTERN: Final = re.compile(r"(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*+", re.ASCII | re.DOTALL)
+"""Go lacks `\\C` and group names outside of ASCII. `(?<name>` and the names of scripts depend on its release."""
+
 
 def is_template(query: PreparedQuery) -> bool:
     return bool(query.template.type)
@@ -52,6 +58,14 @@ def validate_template_syntax(query: PreparedQuery) -> None:
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):
             raise InvalidRequest(f"failed compiling template: Bad format '{text}' in {path}: parse error: syntax error")
+
+
+def is_readable_by_consul(query: PreparedQuery) -> bool:
+    """Return whether all releases of Consul compile a valid query. Our servers accept some more forms in templates."""
+    if not is_template(query):
+        return True
+    texts = (text for _, text in _iterate_texts("Service", msgspec.to_builtins(query.service)))
+    return bool(_CONSUL_PATTERN.fullmatch(query.template.regexp)) and all(map(_CONSUL_TEXT.fullmatch, texts))
 
 
 def _require_pattern(pattern: str, prefix: str, *, is_stored: bool) -> None:

@@ -36,6 +36,7 @@ from discovery.state.acl import AccessControl, with_hash
 from discovery.state.database import Database, SnapshotLoader
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
 from discovery.state.tables import Changes
+from discovery.state.templates import is_readable_by_consul
 from discovery.wire import archive
 from discovery.wire.consul_intentions import derive_id
 
@@ -103,6 +104,7 @@ class Export:
         self._failed_nodes = remove_membership(self._sections)
         database = self._load_views()
         self._select_access_control(database.acl)
+        self._select_queries()
         self._select_mesh(database.feature(MeshState))
         self._records = [
             *self._encode_catalog(),
@@ -239,6 +241,14 @@ class Export:
         if self._range_sessions.get(entry.session, Session()).behavior == "delete":
             return None
         return replace(entry, session="", modify_index=self._index)
+
+    def _select_queries(self) -> None:
+        """Leave out the templates that Consul may not compile. It does so when it loads them."""
+        for row in self._sections.pop("queries", ()):
+            if is_readable_by_consul(row):
+                self._sections["queries"].append(row)
+            else:
+                self._lose("query templates with a regular expression or a variable that Consul may refuse", row.name or row.id)
 
     # --- Access control ---
 
