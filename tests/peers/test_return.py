@@ -81,6 +81,23 @@ def test_templates_that_would_end_consul_are_losses(tmp_path: Path) -> None:
     assert [loss.partition(": ")[2] for loss in export.describe_losses()] == ["q1, q2, q3, q4, q5 and 3 more"]
 
 
+def test_consul_gets_free_form_settings_without_null(tmp_path: Path) -> None:
+    config, expected = {"a": None, "b": [0, None, {"c": None, "d": ""}]}, {"b": [0, {"d": ""}]}
+    with (
+        run_agent(Agent(tmp_path, "ours", "-server", "-bootstrap", "-hcl=connect { enabled = true }")) as ours,
+        run_agent(ConsulAgent(tmp_path, "client", f"-retry-join={ours.address}")) as client,
+    ):
+        ours.http("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})
+        assert until(lambda: client.http("GET", "/v1/config/proxy-defaults/global"), "the entry", 10)["Config"] == expected
+        until(lambda: ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": config}) or True, "a root")
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+    with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
+        until(lambda: consul.put("key", b""), "Consul to accept writes")
+        consul.http("PUT", "/v1/snapshot", b"".join(export.pack()))
+        assert consul.http("GET", "/v1/config/proxy-defaults/global")["Config"] == expected
+    assert "field Config (its null values) of proxy-defaults entries: global" in export.describe_losses()
+
+
 def read_steps() -> dict[int, list[str]]:
     """Return the commands of the page by the number of their step."""
     section = (DOCS / "coming-from-consul.md").read_text().partition("\n## Return to Consul\n")[2].partition("\n### ")[0]

@@ -48,7 +48,7 @@ _FROM_GO: Final[dict[str, Callable[[Any], object]]] = {
 """Conversions by the name of the field. Durations stay numbers, which the records of entries accept."""
 
 _FREE_FORM: Final = frozenset({"Meta", "LegacyMeta", "ServiceMeta", "Config", "ProxyConfig", "Arguments", "Add", "Set"})
-"""Fields whose keys and values the user has chosen. Nothing in them is converted or left out."""
+"""Fields whose keys and values the user has chosen. Nothing in them is converted, and empty values remain."""
 _POINTERS: Final = {
     "Limits": ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"),
     "PassiveHealthCheck": ("EnforcingConsecutive5xx", "MaxEjectionPercent", "BaseEjectionTime"),
@@ -138,12 +138,19 @@ def to_record(document: object, record_type: type[T]) -> T:
 def to_go(value: Any, field: str = "") -> Any:
     """Return a document with Go's times and durations."""
     if field in _FREE_FORM:
-        return value
+        return remove_nulls(value)
     if isinstance(value, dict):
         return {name: to_go(item, name) for name, item in value.items()}
     if isinstance(value, list):
         return [to_go(item) for item in value]
     return _TEXT_TO_GO[field](value) if field in _TEXT_TO_GO and isinstance(value, str) else value
+
+
+def remove_nulls(value: Any) -> Any:
+    """Return free-form settings without null in their maps and lists. Consul 1.8 cannot decode a message or record with one."""
+    if isinstance(value, dict):
+        return {name: remove_nulls(item) for name, item in value.items() if item is not None}
+    return [remove_nulls(item) for item in value if item is not None] if isinstance(value, list) else value
 
 
 def read_document(data: Buffer) -> Document:
