@@ -98,6 +98,27 @@ def test_consul_gets_free_form_settings_without_null(tmp_path: Path) -> None:
     assert "field Config (its null values) of proxy-defaults entries: global" in export.describe_losses()
 
 
+def test_consul_accepts_the_exported_settings_of_logins_and_of_the_authority(tmp_path: Path) -> None:
+    (method,) = Conversion(io.BytesIO(PROTECTED.read_bytes())).sections["acl_auth_methods"]
+    login = {"JWTValidationPubKeys": method.config["JWTValidationPubKeys"], "clockSkewLeeway": "30s", "NotBeforeLeeway": 5}
+    authority = {"RotationPeriod": "90d", "LeafCertTTL": "", "PrivateKeyType": "", "PrivateKeyBits": "256.0"}
+    with run_agent(Agent(tmp_path, "ours", *SECURE_SERVER)) as ours:
+        until(lambda: ours.http("GET", "/v1/connect/ca/roots")["Roots"], "a root")
+        ours.http("PUT", "/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": login})
+        ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": authority})
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+    saved = Conversion(io.BytesIO(b"".join(export.pack()))).sections
+    with run_agent(ConsulAgent(tmp_path, "real", "-dev", *SECURE)) as consul:
+        until(lambda: consul.http("GET", "/v1/acl/policies"), "Consul to use ACLs")
+        for path, body in (
+            ("acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": saved["acl_auth_methods"][0].config}),
+            ("connect/ca/configuration", {"Provider": "consul", "Config": saved["ca_authority"][0].config}),
+        ):
+            status, _, text = consul.status_of("PUT", f"/v1/{path}", body)
+            assert status == 200, text
+    assert (saved["acl_auth_methods"][0].config, export.losses) == ({**login, "clockSkewLeeway": 30 * 10**9}, {})
+
+
 def read_steps() -> dict[int, list[str]]:
     """Return the commands of the page by the number of their step."""
     section = (DOCS / "coming-from-consul.md").read_text().partition("\n## Return to Consul\n")[2].partition("\n### ")[0]

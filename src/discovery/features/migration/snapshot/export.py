@@ -6,6 +6,7 @@ A Consul server ends if it cannot load a record, and ignores unknown fields sile
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, Final
@@ -27,7 +28,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.duration import decode_duration
+from discovery.model.duration import Duration, InvalidDuration, decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
@@ -79,6 +80,8 @@ _VIRTUAL_IP: Final = "consul-virtual"
 """Start of the names of the tagged addresses in which Consul shows the virtual IPs that it has assigned."""
 _SHOWN_NAMES: Final = 5
 _DENIED: Final = "conditions of intentions, which deny all connections instead"
+_CA_DURATIONS: Final = ("leafcertttl", "intermediatecertttl", "rootcertttl", "rotationperiod")
+_CA_NUMBERS: Final = ("privatekeybits", "csrmaxpersecond", "csrmaxconcurrent")
 
 _pack: Final = partial(msgpack.packb, use_bin_type=False)
 
@@ -261,7 +264,7 @@ class Export:
             if all(policy.id != builtin.id for builtin in BUILTIN_POLICIES):
                 self._check_rules(policy)
         sections["acl_auth_methods"] = methods = [
-            row
+            replace(row, config=row.config and {name: _to_login_setting(name, value) for name, value in row.config.items()})
             for row in sections["acl_auth_methods"]
             if self._is_known(row.type, releases.METHOD_TYPES, "auth methods and their binding rules of the type", row.name)
         ]
@@ -349,7 +352,8 @@ class Export:
     def _encode_authority(self, authority: CaAuthority) -> Iterator[bytes]:
         """Yield the record with the key of the root, and prepare the rows for the plain records of the authority."""
         signer = find_signer(self._sections["ca_roots"])
-        config = authority.config | ({PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {})
+        config = dict(_to_authority_settings(authority.config))
+        config |= {PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {}
         if authority.provider == VAULT:
             config = to_api_names(config)
             known = {name.lower() for name in self._release.select(releases.VAULT_SETTINGS)}
@@ -407,6 +411,24 @@ class Export:
 
 def _encode_record(number: RecordType, value: object) -> bytes:
     return bytes((number,)) + bytes(_pack(value))
+
+
+def _to_login_setting(name: str, value: Any) -> Any:
+    """Return a setting of an auth method. Consul refuses all logins if a duration is text, and not nanoseconds."""
+    return int(Duration.parse(value)) if isinstance(value, str) and name.lower().endswith("leeway") else value
+
+
+def _to_authority_settings(config: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the settings in forms that Consul's authority starts with. Texts that have no effect in our servers are left out."""
+    for name, value in config.items():
+        if not isinstance(value, str) or name.lower() not in (*_CA_DURATIONS, *_CA_NUMBERS, "privatekeytype"):
+            yield name, value
+        elif name.lower() in _CA_DURATIONS:
+            with suppress(InvalidDuration):
+                Duration.parse(value)
+                yield name, value
+        elif value:
+            yield name, float(value) if name.lower() in _CA_NUMBERS else value
 
 
 def _to_entry(document: Any) -> Any:
