@@ -84,6 +84,8 @@ def _describe_agent(args: Arguments) -> list[str]:
 
 def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
     """Write the snapshot. An earlier file with this name remains until the new one is verified. Raises `CommandError`."""
+    if os.path.isdir(path):
+        raise CommandError(f"Error writing snapshot file: {path} is a directory, expected the name of a file")
     try:
         file = LargeFile(path.with_name(f"{path.name}.unverified.tmp{secrets.token_hex(4)}"), 0o600)
     except OSError as error:

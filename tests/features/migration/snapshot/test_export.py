@@ -309,10 +309,11 @@ def test_command_stops_at_losses_unless_they_are_accepted(tmp_path: Path) -> Non
         (("-release=1.7.0", "ours.snap", "new.snap"), "expected 1.8.7 or later"),
         (("-release=1.8.7", "-format=etcd", "ours.snap", "new.snap"), "Unknown format"),
         (("-release=1.8.7", "ours.snap", "./ours.snap"), "is the snapshot itself"),
+        (("-release=1.8.7", "ours.snap", "."), "is a directory"),
         (("-release=1.8.7", str(PLAIN), "new.snap"), "Consul wrote this snapshot"),
         (("-release=1.8.7", "short.snap", "new.snap"), "failed to read snapshot file"),
     ],
-    ids=["no release", "old release", "format", "same file", "of Consul", "damaged"],
+    ids=["no release", "old release", "format", "same file", "directory", "of Consul", "damaged"],
 )
 def test_command_refuses_wrong_arguments(arguments: tuple[str, ...], error: str, tmp_path: Path) -> None:
     data = build_own_archive(encode_state({})).read()
