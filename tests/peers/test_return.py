@@ -72,7 +72,9 @@ def test_templates_that_would_end_consul_are_losses(tmp_path: Path) -> None:
     with run_agent(Agent(tmp_path, "ours", "-dev")) as ours:
         for number, (pattern, text) in enumerate(kept + lost):
             template = {"Type": "name_prefix_match", "Regexp": pattern}
-            ours.http("POST", "/v1/query", {"Name": f"q{number}", "Template": template, "Service": {"Service": "a", "Tags": [text]}})
+            ours.http(
+                "POST", "/v1/query", {"Name": f"q{number}", "Template": template, "Service": {"Service": "a", "Tags": [text]}}
+            )
         export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
     with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
         until(lambda: consul.put("key", b""), "Consul to accept writes")
@@ -89,7 +91,9 @@ def test_consul_gets_free_form_settings_without_null(tmp_path: Path) -> None:
     ):
         ours.http("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})
         assert until(lambda: client.http("GET", "/v1/config/proxy-defaults/global"), "the entry", 10)["Config"] == expected
-        until(lambda: ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": config}) or True, "a root")
+        until(
+            lambda: ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": config}) or True, "a root"
+        )
         export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
     with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
         until(lambda: consul.put("key", b""), "Consul to accept writes")
