@@ -147,7 +147,7 @@ def to_go(value: Any, field: str = "") -> Any:
 
 
 def remove_nulls(value: Any) -> Any:
-    """Return free-form settings without null in their maps and lists. Consul 1.8 cannot decode a message or record with one."""
+    """Return free-form settings without null in their maps and lists. Consul 1.8 cannot decode some structs with one."""
     if isinstance(value, dict):
         return {name: remove_nulls(item) for name, item in value.items() if item is not None}
     return [remove_nulls(item) for item in value if item is not None] if isinstance(value, list) else value

@@ -39,6 +39,7 @@ from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_
 from discovery.state.tables import Changes
 from discovery.state.templates import is_readable_by_consul
 from discovery.wire import archive
+from discovery.wire.consul_forms import remove_nulls
 from discovery.wire.consul_intentions import derive_id
 
 from . import releases
@@ -344,6 +345,9 @@ class Export:
     def _encode_entry(self, entry: ConfigEntry) -> bytes:
         value: Any = self._to_go(entry, f"{entry.kind} entries", entry.name)
         if isinstance(entry, ProxyDefaults):
+            if (config := remove_nulls(entry.config)) != entry.config:
+                self._lose("field Config (its null values) of proxy-defaults entries", entry.name)
+                value[b"Config"] = config
             if self._release.has_new_records:
                 value[b"Protocol"] = (entry.config or {}).get("protocol", "")
             value = _pack(value)
@@ -352,7 +356,7 @@ class Export:
     def _encode_authority(self, authority: CaAuthority) -> Iterator[bytes]:
         """Yield the record with the key of the root, and prepare the rows for the plain records of the authority."""
         signer = find_signer(self._sections["ca_roots"])
-        config = dict(_to_authority_settings(authority.config))
+        config = dict(_to_authority_settings(remove_nulls(authority.config)))
         config |= {PRIVATE_KEY: authority.private_key} if authority.has_configured_key else {}
         if authority.provider == VAULT:
             config = to_api_names(config)

@@ -8,7 +8,6 @@ import msgpack
 from msgspec import inspect
 
 from discovery.model.timestamp import Timestamp
-from discovery.wire.consul_forms import remove_nulls
 from discovery.wire.go_msgpack import encode, make_fallback_decoder, unpack
 
 _ZERO_TIME: Final = Timestamp().to_go()
@@ -87,9 +86,6 @@ def _restrict(value: Any, info: inspect.Type, path: str, list_known: KnownFields
     if isinstance(info, inspect.ListType):
         return [_restrict(item, info.item_type, path, list_known, unknown) for item in value]
     if isinstance(info, inspect.DictType):
-        if isinstance(info.value_type, inspect.AnyType) and (kept := remove_nulls(value)) != value:
-            unknown.append(f"{path} (its null values)")
-            return kept
         return {key: _restrict(item, info.value_type, path, list_known, unknown) for key, item in value.items()}
     if isinstance(info, inspect.StrType) and path.endswith(_TIME_SUFFIXES):
         return Timestamp.parse(value.decode()).to_go() if value else None
