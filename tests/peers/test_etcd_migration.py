@@ -388,6 +388,18 @@ def test_single_member_is_undone_then_loses_nothing(tmp_path: Path, stack: conte
 
 
 @pytest.mark.long
+def test_member_keeps_the_texts_of_its_peer_urls(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    cluster = Cluster(tmp_path, stack)
+    (member,) = cluster.start_members(1)
+    urls = [f"http://{member.address}:2380", "http://localhost:1"]
+    cluster.wait_for("MemberUpdate", ID=cluster.call("MemberList").members[0].ID, peerURLs=urls)
+    (run,) = runs = cluster.create_runs("-yes", cluster.stop_command)
+    start_runs(stack, runs)
+    run.finish()
+    assert cluster.wait_for("MemberList").members[0].peerURLs == urls
+
+
+@pytest.mark.long
 def test_server_with_addresses_of_its_own_serves_only_after_the_stop(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     cluster.start_members(1)

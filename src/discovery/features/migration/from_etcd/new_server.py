@@ -53,7 +53,8 @@ class EtcdReplacement(NewServer):
             self.write(o.AddMember(announcement), tolerated=errors.MEMBER_EXISTS)
         own, node_id = plan.replaced, self.client.get("/v1/agent/self").json()["Config"]["NodeID"]
         url = own.peer_url if plan.own_temporary_port else own.peer_url._replace(port=plan.find_raft_port(own))
-        self.write(o.UpdateMember(own.id, (str(url),), tuple(resolve(url.host, url.port)), own.is_learner, derive_id(node_id)))
+        texts = own.listed_peer_urls if url == own.peer_url else (str(url),)
+        self.write(o.UpdateMember(own.id, texts, tuple(resolve(url.host, url.port)), own.is_learner, derive_id(node_id)))
 
     def write(self, operation: o.Operation, tolerated: o.Failure | None = None) -> None:
         """Apply an operation that may be repeated. Raises `CommandError`."""

@@ -31,6 +31,8 @@ class Member(NamedTuple):
     peer_url: Url
     client_urls: tuple[Url, ...]
     is_learner: bool
+    listed_peer_urls: tuple[str, ...] = ()
+    """All peer URLs as etcd lists them. Scripts compare their texts."""
 
     def as_old_server(self) -> OldServer:
         return OldServer(self.name, self.peer_url.host, join_host_port(self.peer_url.host, self.peer_url.port))
@@ -116,7 +118,14 @@ def read_members(listed: m.MemberListResponse) -> list[Member]:
     """Return the members, sorted by id. Raises `CommandError`."""
     try:
         return sorted(
-            Member(each.ID, each.name, parse_url(each.peerURLs[0]), parse_tcp_urls(each.clientURLs), each.isLearner)
+            Member(
+                each.ID,
+                each.name,
+                parse_url(each.peerURLs[0]),
+                parse_tcp_urls(each.clientURLs),
+                each.isLearner,
+                (*each.peerURLs,),
+            )
             for each in listed.members
         )
     except ValueError as error:
