@@ -15,6 +15,7 @@ from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.server.replication.bootstrap import Bootstrap
 from tests.cluster.agents import SEEDS, BackEnd, until
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.ports import free_port
 
 from .virtual_members import Member, create_members, encode
 
@@ -77,6 +78,15 @@ def test_majority_serves_and_a_late_member_joins_despite_authentication(
         first.kill()
         late.write("late")
         assert (late.list_keys(), count_creations(late)) == ({"early", "with all", "late"}, 0)
+
+
+def test_late_member_is_listed_with_the_texts_of_its_urls(tmp_path: Path) -> None:
+    urls = [f"http://localhost:{free_port()}", "http://other.invalid:2380"]
+    with create_members(tmp_path, 2) as (first, second):
+        for member in (first, second):
+            member.settings["initial-cluster"] = f"{member.settings['initial-cluster']},c={urls[0]},c={urls[1]}"
+            member.start()
+        until(lambda: first.list_members()["c"]["peerURLs"] == urls, "the URLs of the absent member")
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.server_members import ServerMember, is_placeholder
+from discovery.model.server_members import PLACEHOLDER_PREFIX, ServerMember, is_placeholder
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
@@ -230,13 +230,20 @@ class Membership:
 
     async def _match_placeholder(self, member: Member, placeholder: Server) -> None:
         """Announce an initial member that was absent, so that it may join. Remove its placeholder when it has done so."""
-        tls, announced = self._server.tls, member.announcement
-        urls = announced.peer_urls if announced else (f"{'https' if tls and tls.outgoing else 'http'}://{placeholder.address}",)
+        announced = member.announcement
+        urls = announced.peer_urls if announced else self._list_initial_urls(placeholder)
         addresses = await resolve(urls)
         if any(other.server not in (None, placeholder) for other in self._backend.roster.find_at(addresses)):
             await self._replica.remove_server(placeholder.id)
         elif announced is None or announced.addresses != addresses:
             await self._write(o.UpdateMember(member.id, urls, addresses, joined_as=derive_id(placeholder.id)))
+
+    def _list_initial_urls(self, placeholder: Server) -> tuple[str, ...]:
+        """Return the peer URLs of an absent member as `initial-cluster` has them. Scripts compare their texts."""
+        entries = (entry.partition("=") for entry in self._server.agent_options.etcd.initial_cluster)
+        listed = tuple(url for name, _, url in entries if PLACEHOLDER_PREFIX + name == placeholder.id)
+        tls = self._server.tls
+        return listed or (f"{'https' if tls and tls.outgoing else 'http'}://{placeholder.address}",)
 
     # --- Removed servers ---
 
