@@ -121,6 +121,35 @@ def test_removals_are_completed_after_a_crash(members: list[Member], monkeypatch
     assert second.start().wait(120) == 0
 
 
+def test_dropped_member_with_the_flag_stays_removed_when_it_is_restarted(
+    members: list[Member], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    survivor, second, _ = members
+    for member in members:
+        member.kill()
+    restart_with_flag(survivor)
+    survivor.write("new")
+
+    async def fail(*_arguments: object) -> None:
+        raise OSError("planted")
+
+    with monkeypatch.context() as patch:
+        # The survivor's leader is quicker than the one that the second member elects.
+        patch.setattr(Membership, "_remove_dropped", fail)
+        restart_with_flag(second)
+        assert second.wait(120) == 0
+    restart_with_flag(second)
+    second.wait_for_log("force-new-cluster has no effect")
+    assert second.wait() == 1
+    assert survivor.list_keys() == {"old", "new"}
+
+    survivor.kill()
+    (second.data_dir / FORCE).unlink()
+    restart_with_flag(second)
+    second.write("chosen")
+    assert list(second.list_members()) == ["b"]
+
+
 def test_flag_is_refused_on_a_member_without_a_log(tmp_path: Path) -> None:
     with create_members(tmp_path, 3) as (member, _, _):
         member.start().wait_for_log("cluster not created yet")

@@ -148,6 +148,9 @@ def _leave_for_good(agent: AgentContext) -> None:
     agent.start_leaving()
     if not agent.options.dev_mode:
         try:
+            # An unfinished `force-new-cluster` would continue at the next start, and remove the members of the running cluster.
+            if (forced := ForcedCluster(agent.options.data_dir)).read_dropped() is not None:
+                forced.finish()
             atomic_write(Path(agent.options.data_dir, _REMOVED_FILE), b"")
         except OSError as error:
             _log.warning("failed to mark data_dir as that of a removed member, do not start it again", extra=fields(error=error))
