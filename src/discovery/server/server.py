@@ -160,8 +160,9 @@ class Server:
         self._bootstrap = self._create_bootstrap()
         self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
         self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
+        book = self.raft_node.addresses
         self._quorum = QuorumMonitor(
-            self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
+            self.replica, ping=self._ping, address_of=book.find, name_of=self._find_name, is_replaced=book.is_replaced, log=log
         )
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()

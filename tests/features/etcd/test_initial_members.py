@@ -89,6 +89,21 @@ def test_late_member_is_listed_with_the_texts_of_its_urls(tmp_path: Path) -> Non
         until(lambda: first.list_members()["c"]["peerURLs"] == urls, "the URLs of the absent member")
 
 
+def test_advice_without_a_quorum_expects_no_vote_of_a_late_member(tmp_path: Path) -> None:
+    with create_members(tmp_path, 3) as (first, second, late):
+        first.start()
+        second.start().write("key")
+        second.kill()
+        late.start()
+        reason = f"2 of 3 voters reachable; missing: b; no vote before a leader has sent the log: {late.address}:2380"
+        first.wait_for_log(f'start the missing servers or repair the network: reason="{reason}"')
+        late.kill()
+        second.wipe()
+        second.start()
+        # The start of the absent member would not help.
+        first.wait_for_log("too few servers have their log")
+
+
 @pytest.mark.long
 def test_absent_members_count_for_the_quorum_until_they_are_removed(tmp_path: Path) -> None:
     with create_members(tmp_path, 5) as members:

@@ -56,6 +56,16 @@ def test_advice_for_a_member_without_data_works_with_authentication(members: lis
     assert lost.list_keys() == {"old"}
 
 
+def test_survivor_names_the_members_that_have_returned_without_data(members: list[Member]) -> None:
+    survivor, *wiped = members
+    for member in wiped:
+        member.wipe()
+    for member in wiped:
+        member.start()
+    addresses = ", ".join(sorted(f"{member.address}:2380" for member in wiped))
+    survivor.wait_for_log(f'may lose writes: reason="3 of 3 voters reachable; no vote because the log was lost: {addresses}"')
+
+
 def test_flag_that_stays_set_keeps_the_members_that_were_added_since(members: list[Member]) -> None:
     survivor, second, third = members
     survivor.wait_for("cluster/member/add", peerURLs=["http://127.0.0.1:1"], isLearner=True)

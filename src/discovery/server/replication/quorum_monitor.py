@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from discovery.model.identifiers import Address, ServerId
+from discovery.model.server_members import is_placeholder
 from discovery.telemetry import fields
 from discovery.transport.rpc.client import NoReply, RpcError
 
@@ -27,12 +28,14 @@ class QuorumMonitor:
         ping: Callable[[Address], Awaitable[None]],
         address_of: Callable[[ServerId], Address],
         name_of: Callable[[ServerId], str],
+        is_replaced: Callable[[ServerId], bool],
         log: logging.Logger,
     ) -> None:
         self._replica = replica
         self._ping = ping
         self._address_of = address_of
         self._name_of = name_of
+        self._is_replaced = is_replaced
         self._log = log
         self.reason = ""
         """Result of the last check, for error messages. Empty while there is a leader."""
@@ -52,20 +55,23 @@ class QuorumMonitor:
     async def _check_voters(self) -> None:
         voters = list(self._replica.configuration.voters())
         replies = await asyncio.gather(*map(self._is_reachable, voters))
-        missing = sorted(self._name_of(voter) for voter, replied in zip(voters, replies, strict=True) if not replied)
-        reason = f"{sum(replies)} of {len(voters)} voters reachable"
-        if missing:
-            reason += f"; missing: {', '.join(missing)}"
+        reachable = {voter for voter, replied in zip(voters, replies, strict=True) if replied}
+        # The member that replies at the address of a placeholder has another id, and only a leader can add it.
+        placeholders = set(filter(is_placeholder, voters))
         # Before the first election there is nothing to lose, and `bootstrap` gives the other founders their vote.
         rebuilding = {} if self._replica.awaits_first_election else self._replica.find_rebuilding_servers()
-        empty = sorted(
-            self._name_of(each) for each, replied in zip(voters, replies, strict=True) if replied and each in rebuilding
-        )
-        if empty:
-            reason += f"; no vote because the log was lost: {', '.join(empty)}"
-        if 2 * (sum(replies) - len(empty)) > len(voters):
+        empty = {each for each in reachable - placeholders if each in rebuilding or self._is_replaced(each)}
+        reason = f"{len(reachable)} of {len(voters)} voters reachable"
+        for text, servers in (
+            ("missing", set(voters) - reachable),
+            ("no vote because the log was lost", empty),
+            ("no vote before a leader has sent the log", reachable & placeholders),
+        ):
+            if servers:
+                reason += f"; {text}: {', '.join(sorted(map(self._name_of, servers)))}"
+        if 2 * len(reachable - empty - placeholders) > len(voters):
             reason += "; waiting for an election"
-        elif 2 * (len(voters) - len(empty)) <= len(voters):
+        elif 2 * len(set(voters) - empty - placeholders) <= len(voters):
             if reason != self.reason:
                 self._log.error(
                     'too few servers have their log, stop all and run "discovery operator recover"; it may lose writes',

@@ -92,6 +92,11 @@ class ServerAddresses:
         """Return whether a server at this host is in the Raft configuration, or runs according to gossip."""
         return any(host in self.find_hosts(server_id) for server_id in self._members.union(self._running.values()))
 
+    def is_replaced(self, server_id: ServerId) -> bool:
+        """Return whether a new server runs at the address of this one, as after the loss of its data directory and id."""
+        running = set(self._running.values())
+        return server_id not in running and self.find(server_id) in map(self.find, running - self._members)
+
     def find_ids(self, address: Address) -> list[ServerId]:
         """Return the ids of the servers at `address`."""
         addresses = {**self._untrusted, **self._configured, **self._gossiped}
