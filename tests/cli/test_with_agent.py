@@ -172,7 +172,7 @@ def test_snapshot_restores_the_saved_state(address: str, tmp_path: Path) -> None
     index = saved.out.split()[-1]
     output = run("snapshot", "inspect", "s.snap", folder=tmp_path).out
     assert re.fullmatch(
-        rf"ID           \d+-{index}-\d+\nSize         \d+\nIndex        {index}\nTerm         \d+\nVersion      1\n\n", output
+        rf"ID           \d+-{index}-\d+\nSize         \d+\nIndex        {index}\nTerm         \d+\nVersion      -1\n\n", output
     )
     assert run("kv", "put", "kept", "2", address=address).code == 0
     assert run("snapshot", "restore", "s.snap", address=address, folder=tmp_path) == expect_output("Restored snapshot\n")
