@@ -55,6 +55,8 @@ def check_reuse_of_names_and_secrets(primary: Agent, secondary: Agent) -> None:
     tokens = [create(primary, "token", **link) for link in links]
     for token in tokens:
         wait_for_access(secondary, token["SecretID"], is_granted=True)
+    # A token works before its policies are copied.
+    until(lambda: list_names(secondary) == list_names(primary), "the copies")
     local, other = (create(secondary, "token", Local=True, Policies=[{"Name": "left"}]) for _ in range(2))
 
     secondary.kill()
