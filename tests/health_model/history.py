@@ -22,13 +22,14 @@ from .fleet import Fleet, Part
 from .keys import Keys
 from .operators import Operators
 from .ranges import Ranges
+from .recorders import Recorders
 from .rights import Rights
 from .services import Services
 from .steps import KINDS, Kind
 from .tokens import Tokens
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers)
+PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers, Recorders)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets of this seed and all later ones have three datacenters."""
