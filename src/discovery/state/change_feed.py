@@ -5,6 +5,7 @@ last change. If the feed no longer has all changes that a client missed, the res
 
 The latest transitions of the catalog are stored separately with their content, so that frequent changes do not displace them.
 Changes of health are also stored by check, so that neither registrations nor a flapping check displace them.
+`key_versions.py` has the latest versions of keys with their content.
 """
 
 from bisect import bisect_right
@@ -22,6 +23,7 @@ from discovery.model.requests import Change, ChangesRequest
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_tables import Key, with_status_time
+from .key_versions import KeyVersions
 from .kv import KVStore
 from .services import destination_id
 from .tables import Steps
@@ -101,6 +103,7 @@ class ChangeFeed:
         self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
         self._complete_after = self._transitions_after = self.started_at = index
         self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
+        self.versions = KeyVersions(index)
         self.health: OrderedDict[Key, HealthChanges] = OrderedDict()
         """Changes by check. The last one has changed last."""
         self.time = ""
@@ -114,6 +117,7 @@ class ChangeFeed:
         """Drop all changes, because the state was replaced."""
         self._records.clear()
         self.transitions.clear()
+        self.versions.reset(index)
         self.health.clear()
         self._key_times.clear()
         self._transfers.clear()
@@ -135,6 +139,7 @@ class ChangeFeed:
     def add_transfer(self, index: int, prefix: str) -> None:
         """Record that keys under `prefix` have come from another store or gone to one, and drop their earlier changes."""
         self._transfers[prefix] = index
+        self.versions.add_transfer(index, prefix)
         kept = [each for each in self._records if type(each) is not tuple or each[0] > index or not each[1].startswith(prefix)]
         self._records = deque(kept, maxlen=CAPACITY)
 

@@ -22,7 +22,7 @@ from .chunks import Chunks
 from .graveyard import LARGE_TREE, Graveyard
 from .lookup import PrefixLengths, error_context
 from .ordered_map import OrderedMap, View
-from .tables import MIN_INDEX, Changes, Steps, with_shared_index
+from .tables import MIN_INDEX, Changes, KeyChange, Steps, with_shared_index
 from .watches import KEY, PREFIX
 
 _modify_index: Final = attrgetter("modify_index")
@@ -192,7 +192,7 @@ class KVStore:
     def delete(self, key: str) -> bool:
         old = self.rows.get(key)
         if old is not None:
-            self._record_change(key, old)
+            self._record_change(key, old, None)
             self._set_row(key, old, None)
             self.graveyard.add(key)
         return True
@@ -209,7 +209,7 @@ class KVStore:
             self._prefixes.clear()
             self.size -= sum(map(entry_size, deleted))
             for old in deleted:
-                self._record_change(old.key, old)
+                self._record_change(old.key, old, None)
                 if self.owner is not None:
                     self.owner.on_change(old.key, old, None)
                 if old.session:
@@ -278,14 +278,14 @@ class KVStore:
 
     def _write(self, old: DirEntry | None, new: DirEntry) -> DirEntry:
         key = new.key
-        self._record_change(key, old)
+        self._record_change(key, old, new)
         self._set_row(key, old, new)
         if old is None:
             self.graveyard.remove(key)
         return new
 
-    def _record_change(self, key: str, old: DirEntry | None) -> None:
-        """Record that the current command changes `key`, whose entry was `old`."""
+    def _record_change(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
+        """Record that the current command changes the entry of `key` from `old` to `new`."""
         changes = self._changes
         index = changes.index
         if changes.recording:
@@ -294,6 +294,7 @@ class KVStore:
                 changes.journal.append((self, None, self.latest_index))
         changes.keys.append(key)
         changes.key_indexes.append(index)
+        changes.versions.append(KeyChange(index, key, old, new))
         self.latest_index = index
         self._prefixes.update(key, index)
 

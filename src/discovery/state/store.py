@@ -273,6 +273,8 @@ class StateStore:
         changes = self._changes
         topics, changes.topics = changes.topics, []
         keys, changes.keys, changes.key_indexes = changes.keys, [], []
+        if keys:
+            yield from self.feed.versions.add(changes.versions)
         yield from self.watches.fire(topics, keys)
         while changes.transferred_trees:
             index, prefix = changes.transferred_trees.pop(0)

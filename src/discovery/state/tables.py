@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from discovery.model.query import QueryResult, Topic
+from discovery.model.records import DirEntry
 
 from .large_dict import LargeDict
 
@@ -32,12 +33,22 @@ class Undoable(Protocol):
         """Restore `row` as the row of `key`. None: remove the row."""
 
 
+class KeyChange(Struct, frozen=True, gc=False):
+    """Entries of a key before and after a change. `dropped_index` is that of the version before, if the feed has dropped it."""
+
+    index: int
+    key: str
+    old: DirEntry | None
+    new: DirEntry | None
+    dropped_index: int = 0
+
+
 class Changes:
     """Changes of the current command, to undo them, and of the current block, to fire the watches."""
 
     __slots__ = (
         "_savepoint", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks", "time",
-        "topics", "transferred_trees",
+        "topics", "transferred_trees", "versions",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -55,6 +66,8 @@ class Changes:
         """KV keys that the current block changed."""
         self.key_indexes: list[int] = []
         """State index of each change in `keys`."""
+        self.versions: list[KeyChange] = []
+        """Entries of each change in `keys`."""
         self.transferred_trees: list[tuple[int, str]] = []
         """State index and prefix of each transfer of keys from or to another store in the current block."""
         self.ended_sessions: dict[str, None] = {}
@@ -92,6 +105,7 @@ class Changes:
         self.ended_sessions.clear()
         topics, keys, released_locks = self._savepoint
         del self.topics[topics:], self.keys[keys:], self.key_indexes[keys:], self.released_locks[released_locks:]
+        del self.versions[keys:]
 
 
 _NO_KEYS: Final[tuple[Any, ...]] = ()

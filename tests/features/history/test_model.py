@@ -22,17 +22,19 @@ from discovery.features.history import records as r
 from discovery.features.history.commands import reader, rollback
 from discovery.features.history.commands.versions import Content
 from discovery.features.history.reading.reader import HistoryReader
-from discovery.features.history.recording import source
-from discovery.features.history.recording.followers import Followers, read_clock
+from discovery.features.history.recording import followers, source
+from discovery.features.history.recording.followers import read_clock
 from discovery.features.history.recording.writer import KEY_TABLES, Writer
 from discovery.features.history.schema import HistoryRequest
 from discovery.features.history.store import HistoryStore
+from discovery.features.history.tables import FOREVER
 from discovery.model import commands as c
 from discovery.model.timestamp import Timestamp
-from discovery.state import change_feed
+from discovery.state import key_versions
 from tests.state.store_helpers import StoreHarness, encode_snapshot, kv_op
 
 KEYS: Final = ("c/a", "c/d/b", "c/d/c")
+BOUND: Final = key_versions.Bound(16, 4000)
 Action = tuple[Any, ...]
 """Name of a method of `Rig`, and its arguments."""
 
@@ -78,9 +80,16 @@ class Rig(StoreHarness):
     def transact(self, operations: list[tuple[str, str, bytes]]) -> None:
         self.txn(*(kv_op(*operation) for operation in operations))
 
-    def flood(self) -> None:
-        for _ in range(change_feed.CAPACITY):
-            self.set("other", b"%d" % self.store.index)
+    def flood(self, prefix: str = "c/flood/") -> None:
+        """Write more keys than the server holds versions."""
+        for number in range(2 * BOUND.versions + 1):
+            self.set(f"{prefix}{number}", b"%d" % self.store.index)
+        self.delete_tree(prefix)
+
+    def repeat(self, key: str, size: int = 1) -> None:
+        """Write more versions of one key than the server holds."""
+        for _ in range(2 * BOUND.versions + 1):
+            self.perform(("set", key, b"%d" % self.store.index * size))
 
     def change_server(self) -> None:
         """Continue with a server that has just started from a snapshot."""
@@ -110,8 +119,8 @@ class Rig(StoreHarness):
             writer = Writer(self.connection, self._options)
             writer.start(read_clock())
             calls = Mock(read_keys=self._read_keys, list_keys=self._list_keys)
-            followers = Followers(calls, writer, submit, self._options, r.Reason.AGENT_DOWN)
-            self._task = asyncio.create_task(followers.follow_keys(writer.read_position(KEY_TABLES), {}))
+            loops = followers.Followers(calls, writer, submit, self._options, r.Reason.AGENT_DOWN)
+            self._task = asyncio.create_task(loops.follow_keys(writer.read_position(KEY_TABLES), {}, FOREVER))
             self._next_call = await self._calls.get()
 
         self._run(start())
@@ -123,7 +132,9 @@ class Rig(StoreHarness):
     async def _read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         await self._wait_for_step()
         self._reads += 1
-        return await self._source.read_keys(request)
+        reply = await self._source.read_keys(request)
+        self._is_idle = reply.index == request.min_query_index and request.max_query_time > 1
+        return reply
 
     async def _list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._wait_for_step()
@@ -144,8 +155,9 @@ class Rig(StoreHarness):
         self._run(step())
 
     def catch_up(self) -> None:
-        # Each key may need a page of changes and one of the list.
-        for _ in range(2 * len(KEYS) + 2):
+        """Let the recorder continue until it has asked for changes, and there were none."""
+        self._is_idle = False
+        while not self._is_idle:
             self.step()
 
     # --- Readers ---
@@ -180,7 +192,8 @@ class Rig(StoreHarness):
 def run_rig(page_rows: int = 1000, max_rows: int = 1000) -> Iterator[Rig]:
     with (
         patch.object(source, "_PAGE_ROWS", page_rows),
-        patch.object(change_feed, "CAPACITY", 16),
+        patch.multiple(key_versions, FOLLOWED=BOUND, OTHERS=BOUND),
+        patch.object(followers, "_PAUSE_SECONDS", 0),
         patch.object(rollback, "_CATCH_UP_SECONDS", 0),
         asyncio.Runner() as runner,
         closing((rig := Rig(runner, max_rows)).connection),
@@ -206,7 +219,9 @@ writes = st.one_of(
     st.tuples(st.just("delete_tree"), st.sampled_from(["c/d/", ""])),
     st.tuples(st.just("transact"), operations),
 )
+events: st.SearchStrategy[Action]
 events = st.tuples(st.sampled_from(["step", "step", "catch_up", "restart", "flood", "change_server", "save", "restore"]))
+events |= st.tuples(st.just("repeat"), keys, st.sampled_from([1, 200]))
 sequences = st.lists(st.tuples(st.lists(writes, max_size=3), events), min_size=3, max_size=10).map(
     lambda rounds: [action for written, event in rounds for action in (*written, event)]
 )
@@ -250,10 +265,47 @@ def test_recorder_that_reads_each_change_has_no_gap(actions: list[Action]) -> No
         assert rig.read("gaps")["Rows"] == []
 
 
-@pytest.mark.parametrize("event", ["step", "restart", "flood"])
-def test_skipped_version_does_not_stop_the_rollback_of_another_key(event: str) -> None:
+def assert_complete(rig: Rig, *keys: str) -> None:
+    for key in keys:
+        rows, versions = rig.read("kv", key=key, is_ascending=True)["Rows"], rig.versions[key]
+        assert [Content(), *map(Content.of, rows)] == versions
+        assert not any(row["AfterGap"] for row in rows)
+        assert rig.roll_back(key) == (versions[-2] if len(versions) > 1 else None)
+
+
+harmless = st.sampled_from([("step",), ("restart",), ("flood", "other/")])
+
+
+@settings(max_examples=60)
+@given(st.lists(writes | harmless, max_size=10), st.sampled_from([1, 1000]))
+@example([*write(b"1", None, b"2"), ("restart",), ("step",), *write(b"3", None), ("step",), *write(b"4")], 1000)
+def test_recorder_that_is_behind_gets_each_version(actions: list[Action], page_rows: int) -> None:
+    with run_rig(page_rows) as rig:
+        rig.perform(*actions, ("catch_up",))
+        assert_complete(rig, *KEYS)
+        assert rig.read("gaps")["Rows"] == []
+
+
+@pytest.mark.parametrize(("page_rows", "max_rows", "size"), [(1, 1000, 1), (1000, 1000, 200), (1000, 9, 1)])
+def test_busy_key_loses_only_its_own_versions(page_rows: int, max_rows: int, size: int) -> None:
+    with run_rig(page_rows, max_rows) as rig:
+        rig.perform(*write(b"1", b"2", b"3"), ("set", KEYS[1], b"1"), *[("repeat", KEYS[1], size)] * 3, ("catch_up",))
+        assert_complete(rig, KEYS[0])
+        assert rig.read("kv", key=KEYS[1], is_ascending=True)["Rows"][0]["AfterGap"]
+        assert {gap["Reason"] for gap in rig.read("gaps")["Rows"]} == {"overwritten"}
+        assert rig.read("kv")["Start"] <= rig.read("kv", is_ascending=True)["Rows"][0]["Time"]
+
+
+def test_locks_are_no_versions() -> None:
     with run_rig() as rig:
-        rig.perform(*record(b"1"), *record(b"1", b"2", key=KEYS[1]), *write(b"2", b"3"), (event,), ("catch_up",))
+        locks = [(name, KEYS[0], b"2") for name in ("acquire", "release")] * 2 * BOUND.versions
+        rig.perform(*write(b"1", b"2"), *locks, ("catch_up",))
+        assert_complete(rig, KEYS[0])
+
+
+def test_loss_does_not_stop_the_rollback_of_another_key() -> None:
+    with run_rig() as rig:
+        rig.perform(*record(b"1"), *record(b"1", b"2", key=KEYS[1]), *write(b"2", b"3"), ("flood",), ("catch_up",))
         assert [rig.roll_back(key) for key in KEYS[:2]] == [None, Content(b"1")]
         rig.perform(*record(b"4"))
         assert rig.roll_back(KEYS[0]) == Content(b"3")

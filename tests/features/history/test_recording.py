@@ -124,7 +124,7 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
 
 
 @pytest.mark.processes("signals")
-def test_paused_client_records_a_gap_and_refuses_the_rollback(server: Agent, tmp_path: Path) -> None:
+def test_paused_client_records_each_version(server: Agent, tmp_path: Path) -> None:
     flags = (HISTORY, ACL, '-hcl=acl { tokens { history = "root" } }', f"-retry-join={server.address}")
     with run_agent(tmp_path, "paused", *flags) as client:
 
@@ -141,10 +141,10 @@ def test_paused_client_records_a_gap_and_refuses_the_rollback(server: Agent, tmp
         client.signal(signal.SIGCONT)
         wait_for(client, f"value FROM kv WHERE key = 'config/pause' AND ended = {FOREVER}", [(b"bad",)])
         result = run("rollback", "-yes", "config/pause")
-        assert (result.code, server.get("config/pause", "&token=root")) == (1, b"bad")
-        assert "versions of this key before index" in result.err
-        assert select(client, "DISTINCT reason, tables FROM gaps") == [("overwritten", "kv")]
-        assert "(overwritten)" in run("history", "config/pause").out.splitlines()[2]
+        assert (result.code, server.get("config/pause", "&token=root")) == (0, b"good")
+        values = select(client, "value FROM kv WHERE key = 'config/pause' ORDER BY time LIMIT 5")
+        assert values == [(b"v1",), (b"v2",), (b"v3",), (b"good",), (b"bad",)]
+        assert select(client, "* FROM gaps") == []
         assert "gap" not in run("history", "config/calm").out
         assert run("rollback", "-yes", "config/calm").code == 0
         assert server.get("config/calm", "&token=root") == b"1"
@@ -192,8 +192,8 @@ def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> Non
             assert is_stopped(agent)
             (disk / "ballast").unlink()
             wait_for(agent, "status FROM checks WHERE node = 'db'", [("critical",)])
-            wait_for(agent, "value FROM kv", [(b"1",), (b"3",)])
-            assert select(agent, "reason, tables FROM gaps") == [("overwritten", "kv")]
+            wait_for(agent, "value FROM kv", [(b"1",), (b"2",), (b"3",)])
+            assert select(agent, "* FROM gaps") == []
         finally:
             agent.kill()
 

@@ -124,7 +124,25 @@ def test_large_values_stay_within_the_size_and_displace_no_checks(file: File) ->
     assert file.path.with_name("history.db-wal").stat().st_size <= 8 * MIB
     assert file.select("count(*) FROM checks") == [(500,)]
     assert file.select("count(*) > 10, max(id) FROM kv") == [(1, 80)]
-    assert file.select("reason, tables FROM gaps") == [("size_limit", "kv")]
+    assert file.select("reason, tables FROM gaps") == [("overwritten", "kv")]
+
+
+def test_busy_key_displaces_no_versions_of_others(file: File) -> None:
+    file.start(max_bytes=16 * MIB)
+    for value in (b"1", b"2", b"3", b"4"):
+        file.put("config/a", value)
+    for number in range(60):
+        file.put("config/noisy", bytes([number]) * 500_000)
+    assert file.select("count(*) FROM kv WHERE key = 'config/a'") == [(4,)]
+    assert file.select("* FROM key_totals") == file.select("key, count(*), sum(bytes) FROM kv GROUP BY key")
+
+
+def test_oldest_versions_are_removed_if_no_key_is_busy(file: File) -> None:
+    file.start(max_rows=400)
+    for number in range(402):
+        file.put(str(number % 134), b"%d" % number)
+    assert file.select("min(id), count(*) FROM kv") == [(3, 400)]
+    assert file.select("DISTINCT reason, tables FROM gaps") == [("size_limit", "kv")]
 
 
 def test_file_shrinks_to_a_lower_limit(file: File) -> None:
@@ -159,8 +177,8 @@ def test_gaps_of_a_busy_key_displace_no_others(file: File, monkeypatch: pytest.M
     file.start(kv_prefixes=("a/",))
     for index in range(10, 50, 10):
         file.writer.add_keys([], file.advance())
-        row = r.KeyRow(state_index=index, action=r.MODIFIED, key="a/1")
-        file.writer.add_keys([row], file.advance(), earlier={"a/1": index - 1})
+        row = r.KeyRow(state_index=index, action=r.MODIFIED, key="a/1", previous_index=index - 1)
+        file.writer.add_keys([row], file.advance())
     assert file.select("reason FROM gaps ORDER BY id") == [("kv_prefixes_changed",), ("overwritten",), ("overwritten",)]
 
 

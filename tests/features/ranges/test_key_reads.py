@@ -200,19 +200,14 @@ def test_readers_follow_a_prefix_over_several_ranges(cluster: RangeCluster) -> N
     def roll_back(key: str) -> int:
         return run_in_process("kv", "rollback", "-yes", key, address=f"{client.address}:{HTTP_PORT}", variables={}).code
 
-    def miss_previous_version(number: int) -> bool:
-        """Write during a pause. The open request of the agent gets one reply, which can have any of these versions."""
-        values = [b"%d.%d" % (number, step) for step in range(4)]
-        client.signal(signal.SIGSTOP)
-        for value in values:
-            until(partial(cluster.servers[0].put, f"{prefix}z/0", value), "a write during the pause")
-        client.signal(signal.SIGCONT)
-        versions = f"value FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC"
-        wait_for(client, f"{versions} LIMIT 1", [(values[-1],)])
-        return (values[-2],) not in select(client, versions)
-
-    last = b"%d.3" % next(filter(miss_previous_version, count()))
-    assert (roll_back(f"{prefix}z/0"), client.get(f"{prefix}z/0")) == (1, last)
+    values = [b"paused %d" % step for step in range(4)]
+    client.signal(signal.SIGSTOP)
+    for value in values:
+        until(partial(cluster.servers[0].put, f"{prefix}z/0", value), "a write during the pause")
+    client.signal(signal.SIGCONT)
+    wait_for(client, f"value FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 4", [(each,) for each in values[::-1]])
+    last = values[-2]
+    assert (roll_back(f"{prefix}z/0"), client.get(f"{prefix}z/0")) == (0, last)
     # A deleted key has no entry whose index could be compared, so the command relies on the position in its range.
     until(partial(client.http, "DELETE", f"/v1/kv/{prefix}z/0"), "the deletion")
     wait_for(client, f"action FROM kv WHERE key = '{prefix}z/0' ORDER BY time DESC LIMIT 1", [("deleted",)])

@@ -4,6 +4,7 @@ Times are Unix times in microseconds. A server sends only the second of a change
 """
 
 from enum import StrEnum
+from heapq import merge
 from typing import Final
 
 import msgspec
@@ -91,7 +92,7 @@ class KeyRow(_Row, frozen=True, kw_only=True, gc=False):
     """Value of a key. It is None if it is empty, or if the key was deleted.
 
     The writer sets `previous_index`: the index of the row with the content directly before, or 0 if the key did not exist.
-    None: that content is not known.
+    None: that content is not known. A server sets it only to name a previous version that it has dropped.
     """
 
     key: str
@@ -146,38 +147,41 @@ class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
 
     `is_part`: there is one prefix, and the Raft groups that serve it shall reply. Otherwise the main group does.
     With `max_index`, a group replies even if it serves only a part of the keys (`KeyRead`).
+    With `start_time`, the recorder has no position. It gets a loss, and the index from which to record the changes since then.
     """
 
     prefixes: list[str] = always(new_list)
     is_part: bool = False
     max_index: int = 0
+    start_time: int = 0
 
 
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
-    """Present values of the keys that have changed up to `index`. A row with a higher index comes again in the next reply.
+    """Versions of keys up to `index`, oldest first.
 
-    `earlier` has the keys that changed more than once after the index of the request, each with the index of the change before
-    that of its row. If all changes were in one command, this is the index of the row.
     `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
     """
 
     rows: list[KeyRow] = always(new_list)
-    earlier: dict[str, int] = always(dict)
     excluded: list[str] = always(new_list)
 
 
 class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query for the keys below `prefix`, from the key `start` on. `is_part` is as in `KeyChangesRequest`."""
+    """Query for the keys below `prefix`, from the key `start` on, as they were at `state_index`.
+
+    `is_part` is as in `KeyChangesRequest`.
+    """
 
     prefix: str = ""
     start: str = ""
+    state_index: int = 0
     is_part: bool = False
 
 
-class KeyValues(QueryMeta, frozen=True, kw_only=True):
+class KeyValues(ChangesReply, frozen=True, kw_only=True):
     """Page of keys in order. `next_key` is the start of the next page, or empty after the last.
 
-    `excluded` is as in `KeyChanges`.
+    After a loss, `index` is that of a later state than the requested one. `excluded` is as in `KeyChanges`.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -204,11 +208,10 @@ def get_page_start(request: KeyValuesRequest) -> str | None:
 
 
 def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
-    """Return the changes of several Raft groups. Rows after the index come again, and the writer then skips them."""
-    return KeyChanges(
-        index=min(request.max_index, *(reply.index for reply in replies)),
-        loss=next((reply.loss for reply in replies if reply.loss), ""),
-        has_more=any(reply.has_more for reply in replies),
-        earlier={key: index for reply in replies for key, index in reply.earlier.items()},
-        rows=sorted((row for reply in replies for row in reply.rows), key=lambda row: (row.time, row.state_index)),
-    )
+    """Return the changes of several Raft groups, up to the index that all have reached."""
+    if losses := [reply for reply in replies if reply.loss]:
+        return KeyChanges(index=min(request.max_index, max(reply.index for reply in losses)), loss=losses[0].loss)
+    index = min(request.max_index, *(reply.index for reply in replies))
+    rows = merge(*(reply.rows for reply in replies), key=lambda row: row.time)
+    has_more = any(reply.has_more for reply in replies)
+    return KeyChanges(index=index, has_more=has_more, rows=[row for row in rows if row.state_index <= index])

@@ -18,6 +18,8 @@ from .records import CATALOG, CHECKS, DELETED, KV, CatalogRow, CheckRow, KeyRow,
 FORMAT_VERSION: Final = 1
 FOREVER: Final = 2**62
 """Value of `ended` in the row with the present state of an item."""
+PROTECTED_VERSIONS: Final = 2
+"""Versions that a busy key retains, so that it can be rolled back."""
 
 _ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow}
 _ROW_OVERHEAD_BYTES: Final = 200
@@ -35,7 +37,7 @@ _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",)}
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
-CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, last_removed_id INTEGER);
+CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, displaced_bytes INTEGER);
 CREATE TABLE gaps (id INTEGER PRIMARY KEY AUTOINCREMENT, start_time INTEGER, end_time INTEGER, reason TEXT, tables TEXT);
 CREATE INDEX gaps_end ON gaps (end_time);
 """
@@ -50,9 +52,22 @@ CREATE TRIGGER {name}_insert BEFORE INSERT ON {name} BEGIN
     UPDATE totals SET rows = rows + 1, bytes = bytes + NEW.bytes WHERE name = '{name}';
 END;
 CREATE TRIGGER {name}_delete AFTER DELETE ON {name} BEGIN
-    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes, last_removed_id = max(last_removed_id, OLD.id),
+    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes,
         complete_since = max(complete_since, CASE OLD.ended WHEN {forever} THEN OLD.time ELSE OLD.ended END)
         WHERE name = '{name}';
+END;
+"""
+_KEY_TOTALS: Final = f"""
+CREATE TABLE key_totals (key TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER) WITHOUT ROWID;
+CREATE INDEX key_totals_rows ON key_totals (rows) WHERE rows > {PROTECTED_VERSIONS};
+CREATE INDEX key_totals_bytes ON key_totals (bytes) WHERE rows > {PROTECTED_VERSIONS};
+CREATE TRIGGER key_totals_insert AFTER INSERT ON {KV} BEGIN
+    INSERT INTO key_totals VALUES (NEW.key, 1, NEW.bytes)
+        ON CONFLICT (key) DO UPDATE SET rows = rows + 1, bytes = bytes + NEW.bytes;
+END;
+CREATE TRIGGER key_totals_delete AFTER DELETE ON {KV} BEGIN
+    UPDATE key_totals SET rows = rows - 1, bytes = bytes - OLD.bytes WHERE key = OLD.key;
+    DELETE FROM key_totals WHERE key = OLD.key AND rows = 0;
 END;
 """
 
@@ -64,6 +79,7 @@ def build_script() -> str:
         parts.append(_TABLE.format(name=name, columns=columns, item=_get_item_column(name), forever=FOREVER))
         indexes = ("time", "ended", *_INDEXES[name])
         parts += [f"CREATE INDEX {name}_{number} ON {name} ({index});" for number, index in enumerate(indexes)]
+    parts.append(_KEY_TOTALS)
     identity = "INSERT INTO meta VALUES ('id', lower(hex(randomblob(16))));"
     return f"BEGIN; {''.join(parts)} {identity} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;"
 

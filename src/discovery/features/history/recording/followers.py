@@ -24,7 +24,7 @@ _WAIT_SECONDS: Final = 10.0
 """Time between two stored positions while nothing changes. A gap may begin up to three times as much too early."""
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
-"""Time in which transitions are collected for one transaction."""
+"""Time in which changes are collected for one transaction."""
 _RETRY_SECONDS: Final = 5.0
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
@@ -102,16 +102,20 @@ class Followers:
             position, is_resuming = progress.position, is_resuming and reply.state is None
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
-    async def follow_keys(self, position: Position | None, parts: dict[str, Position]) -> None:
-        """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`."""
+    async def follow_keys(self, position: Position | None, parts: dict[str, Position], start_time: int) -> None:
+        """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`.
+
+        Without a position, begin with the changes since `start_time`.
+        """
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            async for excluded, reached in self._read_keys(position):
-                wanted = _intersect_prefixes(excluded, self._prefixes)
-                for part in wanted - tasks.keys():
+            async for reply, reached in self._read_keys(position, start_time):
+                wanted = _intersect_prefixes(reply.excluded, self._prefixes)
+                # The versions from before a move must be recorded first.
+                for part in (wanted & parts.keys() if reply.has_more else wanted) - tasks.keys():
                     # Keys that have just moved may change before the first reply of their group, so its gap lasts until then.
                     start = parts.pop(part, position and Position(0, position.time))
-                    tasks[part] = group.create_task(self._follow_part(part, start))
+                    tasks[part] = group.create_task(self._follow_part(part, start, start_time))
                 for part in {*tasks, *parts} - wanted:
                     parts.pop(part, None)
                     if part in tasks:
@@ -119,11 +123,11 @@ class Followers:
                     await self._submit(partial(self._writer.forget_part, part, read_clock()), 0)
                 position = reached
 
-    async def _follow_part(self, part: str, position: Position | None) -> None:
+    async def _follow_part(self, part: str, position: Position | None, start_time: int) -> None:
         """Record the keys under a prefix that other Raft groups serve. Their failure must not stop the rest of the history."""
         while True:
             try:
-                async for _, reached in self._read_keys(position, part):
+                async for _, reached in self._read_keys(position, start_time, part):
                     position = reached
             except DiscoveryError as error:
                 if is_refusal(error):
@@ -131,11 +135,10 @@ class Followers:
                 _log.warning("history waits for the keys of a range, will retry", extra=fields(prefix=part, error=error))
             await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _read_keys(self, position: Position | None, part: str = "") -> AsyncIterator[tuple[list[str], Position]]:
-        """Record the keys of the main group or of `part`, and yield the excluded prefixes and the position that is reached.
-
-        It makes no pauses, because the servers have only the last value of each key.
-        """
+    async def _read_keys(
+        self, position: Position | None, start_time: int, part: str = ""
+    ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
+        """Record the keys of the main group or of `part`, and yield each reply and the position that is reached."""
         is_resuming, prefixes = True, [part] if part else self._prefixes
         while prefixes:
             request = r.KeyChangesRequest(
@@ -143,33 +146,45 @@ class Followers:
                 max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
                 prefixes=prefixes,
                 is_part=bool(part),
+                start_time=0 if position else start_time,
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)
             reason = self._interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
             # The writer takes its rows for the state at its position. After a loss, that holds only once all keys are compared.
-            stored = replace(progress, position=position or replace(progress.position, index=0)) if reply.loss else progress
-            job = partial(self._writer.add_keys, reply.rows, stored, part, reply.earlier)
-            await self._submit(job, _count_bytes(reply.rows))
-            yield reply.excluded, stored.position
+            if not reply.loss:
+                await self._submit(partial(self._writer.add_keys, reply.rows, progress, part), _count_bytes(reply.rows))
+                position = progress.position
+            elif position:
+                await self._submit(partial(self._writer.add_keys, [], replace(progress, position=position), part), 0)
+            yield reply, position
             if reply.loss or (is_resuming and not reply.has_more):
-                is_resuming = False
-                await self._compare_keys(prefixes, is_part=bool(part))
-            position = progress.position
-            if reply.loss:
+                is_resuming, reached = False, progress.position
+                while lost := await self._compare_keys(prefixes, reached.index, is_part=bool(part)):
+                    progress = _measure_progress(position, lost, current_at, lost.loss, KEY_TABLES)
+                    if position:
+                        await self._submit(partial(self._writer.add_keys, [], replace(progress, position=position), part), 0)
+                    reached = progress.position
+                position = reached
                 await self._submit(partial(self._writer.add_keys, [], Progress(position, progress.now), part), 0)
-                yield reply.excluded, position
+                yield reply, position
+            await asyncio.sleep(_PAUSE_SECONDS if reply.rows and not reply.has_more else 0)
 
-    async def _compare_keys(self, prefixes: list[str], *, is_part: bool) -> None:
+    async def _compare_keys(self, prefixes: list[str], index: int, *, is_part: bool) -> r.KeyValues | None:
+        """Add the differences to the state at `index`. If some keys were in a later state, return the page with the latest."""
+        lost = None
         for prefix in prefixes:
-            request = r.KeyValuesRequest(prefix=prefix, is_part=is_part)
+            request = r.KeyValuesRequest(prefix=prefix, state_index=index, is_part=is_part)
             while True:
                 page = await self._source.list_keys(request)
                 await self._submit(partial(self._writer.compare_keys, request, page, read_clock()), _count_bytes(page.rows))
+                if page.loss and (lost is None or page.index > lost.index):
+                    lost = page
                 if not page.next_key:
                     break
-                request = r.KeyValuesRequest(prefix=prefix, start=page.next_key, is_part=is_part)
+                request = replace(request, start=page.next_key)
+        return lost
 
 
 def _intersect_prefixes(first: Iterable[str], second: Iterable[str]) -> set[str]:

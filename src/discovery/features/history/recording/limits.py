@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from discovery.config.options import History
-from discovery.features.history.records import SECOND, TABLES, Gap, Reason
+from discovery.features.history.records import KV, SECOND, TABLES, Gap, Reason
+from discovery.features.history.tables import PROTECTED_VERSIONS
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.disk import measure_space
 
@@ -16,6 +17,8 @@ _RESERVE_FACTOR: Final = 4
 _SPARE_BYTES: Final = 1 << 20
 """Space for gaps, and for pages of indexes that are split."""
 _MAX_REMOVED_ROWS: Final = 2000
+_BUSY_SHARE: Final = 0.01
+"""Part of all rows or bytes of keys above which a key loses its versions before the others do."""
 
 
 def check_free_space(directory: Path) -> None:
@@ -56,7 +59,7 @@ class Limits:
     def remove_excess(self, new_bytes: int) -> Gap | None:
         """Remove some rows if there are too many, or if `new_bytes` more would not fit. Return the time that they covered.
 
-        The largest table loses them, so that many changes of one kind cannot displace all others.
+        The largest table loses them, so that many changes of one kind cannot displace all others. The same holds for keys.
         """
         totals = self._connection.execute("SELECT name, rows, bytes, complete_since FROM totals").fetchall()
         excess_rows = sum(total[1] for total in totals) - self._options.max_rows
@@ -65,11 +68,38 @@ class Limits:
         table, rows, size, start = max(totals, key=lambda total: total[2] if excess_bytes > 0 else total[1])
         if not rows or (excess_rows <= 0 and excess_bytes <= 0):
             return None
+        if table == KV and (gap := self._reduce_busiest_key(excess_rows, excess_bytes, rows, size)):
+            return gap
         count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
         start = start or self._read_number(f"SELECT min(time) FROM {table}")
         self._remove(table, min(count, math.ceil(rows / 8), _MAX_REMOVED_ROWS))
         end = self._read_number(f"SELECT complete_since FROM totals WHERE name = '{table}'")
         return Gap(start_time=start, end_time=end, reason=Reason.SIZE_LIMIT, tables=(table,))
+
+    def _reduce_busiest_key(self, excess_rows: int, excess_bytes: int, all_rows: int, all_bytes: int) -> Gap | None:
+        """Remove the oldest versions of the key that has the most, unless its share is small. Return the time of them."""
+        execute = self._connection.execute
+        column, total = ("bytes", all_bytes) if excess_bytes > 0 else ("rows", all_rows)
+        busy = f"SELECT key, rows, bytes FROM key_totals WHERE rows > {PROTECTED_VERSIONS} AND {column} > ?"
+        if not (found := execute(f"{busy} ORDER BY {column} DESC LIMIT 1", [total * _BUSY_SHARE]).fetchone()):
+            return None
+        key, rows, size = found
+        count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
+        count = min(count, math.ceil((rows - PROTECTED_VERSIONS) / 8), _MAX_REMOVED_ROWS)
+        oldest = "SELECT id, time, ended, bytes FROM kv WHERE key = ? ORDER BY id LIMIT ?"
+        summary = f"SELECT max(id), min(time), max(ended), sum(bytes) FROM ({oldest})"
+        last_id, start, end, removed_bytes = execute(summary, [key, count]).fetchone()
+        # The other keys are as complete as before.
+        complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'kv'")
+        execute("DELETE FROM kv WHERE key = ? AND id <= ?", [key, last_id])
+        execute(
+            "UPDATE totals SET complete_since = ?, displaced_bytes = displaced_bytes + ? WHERE name = 'kv'",
+            [complete_since, removed_bytes],
+        )
+        first = "(SELECT min(id) FROM kv WHERE key = ?)"
+        (following,) = execute(f"SELECT time FROM kv WHERE id = {first}", [key]).fetchone()
+        execute(f"UPDATE kv SET previous_index = NULL WHERE id = {first}", [key])
+        return Gap(start_time=start, end_time=max(end, following), reason=Reason.OVERWRITTEN, tables=(KV,))
 
     def _remove(self, table: str, count: int, ended_before: float = math.inf) -> int:
         statement = f"DELETE FROM {table} WHERE id IN (SELECT id FROM {table} WHERE ended < ? ORDER BY ended LIMIT ?)"

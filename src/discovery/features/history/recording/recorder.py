@@ -14,6 +14,7 @@ from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
 from discovery.features.history.store import HistoryStore
+from discovery.features.history.tables import FOREVER
 from discovery.model.errors import DiscoveryError, NewerFormat
 from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
@@ -71,6 +72,7 @@ class Recorder:
 
     async def _record(self) -> None:
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
+        started = read_clock()
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
@@ -80,7 +82,8 @@ class Recorder:
         await followers.check_keys()
         async with asyncio.TaskGroup() as group:
             group.create_task(followers.follow_catalog(catalog))
-            group.create_task(followers.follow_keys(keys, parts))
+            # After a change of the prefixes, the file may have the latest versions already.
+            group.create_task(followers.follow_keys(keys, parts, FOREVER if catalog else started))
             group.create_task(self._write(writer))
             await followers.confirm_periodically()
 

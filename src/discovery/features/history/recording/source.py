@@ -1,12 +1,12 @@
 """Reads of a server that give a recorder the changes after an index, or the whole state if the change feed no longer has them."""
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
-from itertools import takewhile
+from heapq import merge
+from itertools import groupby, takewhile
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,15 +20,15 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state import catalog
 from discovery.state.change_feed import Transition
-from discovery.state.tables import Steps
+from discovery.state.tables import KeyChange, Steps
 from discovery.state.watches import PREFIX
 from discovery.tasks import run_in_steps, runtime
 
 MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
 _PAGE_BYTES: Final = 2 << 20
-_KEY_POLL_SECONDS: Final = 0.2
-"""Time after which a waiting query passes over the changes of other keys, before they displace its index from the feed."""
+_KEY_POLL_SECONDS: Final = 0.5
+"""Time after which a recorder gets the index of changes that are no versions for it. The next leader holds few of them."""
 _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
 
@@ -100,62 +100,71 @@ class ChangeSource:
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         store, after, prefixes = self._store, request.min_query_index, tuple(request.prefixes)
         deadline = runtime.monotonic() + self._limit_wait(request.max_query_time)
-        can_move = request.is_part and not request.max_index
+        can_move, has_waited = request.is_part and not request.max_index, False
         await self._server.replica.finish_entry()
         while True:
             excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=can_move)})
-            if any(store.feed.has_transfer_after(after, prefix) for prefix in prefixes):
-                return r.KeyChanges(index=store.index, loss=r.Reason.KEYS_MOVED.value, excluded=excluded)
-            if loss := self._find_loss(after, is_complete=store.feed.is_complete_after(after)):
-                return r.KeyChanges(index=store.index, loss=loss, excluded=excluded)
-            changes = [change for change in store.feed.list_keys_after(after) if change[1].startswith(prefixes)]
-            if changes or runtime.monotonic() >= deadline:
-                return replace(self._describe_keys(changes[::-1]), excluded=excluded)
-            after = store.index
+            for prefix in prefixes:
+                store.feed.versions.follow(prefix, store.index)
+            reply = self._read_versions(request)
+            is_due = runtime.monotonic() >= deadline or (has_waited and store.kv.latest_index > after)
+            if reply.rows or reply.loss or reply.has_more or is_due:
+                return replace(reply, excluded=excluded)
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
+            has_waited = True
 
-    def _describe_keys(self, changes: list[tuple[int, str]]) -> r.KeyChanges:
-        """Return the first page for the indexes and keys of changes, oldest first.
-
-        A key is on the page of its first change, because the request for a later page no longer shows that this one is lost.
-        """
-        store, indexes_by_key = self._store, defaultdict[str, list[int]](list)
-        for index, key in changes:
-            indexes_by_key[key].append(index)
-        rows: list[r.KeyRow] = []
-        earlier: dict[str, int] = {}
-        size, page_index = 0, 0
-        for key, indexes in indexes_by_key.items():
-            if (len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES) and indexes[0] != page_index:
+    def _read_versions(self, request: r.KeyChangesRequest) -> r.KeyChanges:
+        """Return the next page of versions. It ends before a move of keys, so that the loss by the move is short."""
+        store, feed, after, prefixes = self._store, self._store.feed, request.min_query_index, tuple(request.prefixes)
+        if request.start_time:
+            # Earlier values may have been erased from the histories, or be in this one already.
+            second = request.start_time - request.start_time % r.SECOND
+            marks = takewhile(lambda mark: _parse_time(mark[1]) >= second, reversed(feed.list_key_times()))
+            return r.KeyChanges(index=min((index - 1 for index, _ in marks), default=store.index), loss=r.Reason.AGENT_DOWN.value)
+        transfers = feed.versions.list_transfers_after(after, prefixes)
+        if (request.is_part and not after) or after + 1 in transfers:
+            return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value)
+        if loss := self._find_loss(after, is_complete=feed.versions.is_complete_after(after, prefixes)):
+            return r.KeyChanges(index=store.index, loss=loss)
+        rows, size, end = list[r.KeyRow](), 0, min(transfers, default=store.index + 1)
+        for index, changes in groupby(feed.versions.iterate_after(after, prefixes), lambda change: change.index):
+            if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
+                end = min(end, index)
                 break
-            page_index, index = indexes[0], indexes[-1]
-            if len(indexes) > 1:
-                earlier[key] = next((each for each in reversed(indexes) if each != index), index)
-            entry, changed_at = store.kv.rows.get(key), _parse_time(store.feed.find_key_time(index))
-            if entry is None:
-                rows.append(r.KeyRow(time=changed_at, state_index=index, action=r.DELETED, key=key))
-            else:
-                rows.append(_describe_key(entry, r.CREATED if entry.create_index == index else r.MODIFIED, changed_at))
-            size += len(rows[-1].value or b"")
-        has_more = len(rows) < len(indexes_by_key)
-        rows.sort(key=lambda row: row.state_index)
-        return r.KeyChanges(index=page_index if has_more else store.index, rows=rows, earlier=earlier, has_more=has_more)
+            for row in _describe_versions(changes, _parse_time(feed.find_key_time(index))):
+                rows.append(row)
+                size += len(row.key) + len(row.value or b"")
+        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index)
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
-        kv, rows, size = self._store.kv, list[r.KeyRow](), 0
-        start = max(request.prefix, request.start)
+        kv, versions, rows, size = self._store.kv, self._store.feed.versions, list[r.KeyRow](), 0
+        start, prefixes, index = max(request.prefix, request.start), (request.prefix,), request.state_index
         # The page of a part ends where another Raft group serves the keys.
         excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
-        key = kv.ordered.first_key_from(start)
-        while key is not None and key.startswith(request.prefix) and not (end and key >= end):
-            if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
-                return r.KeyValues(index=self._store.index, rows=rows, next_key=key, excluded=excluded)
-            rows.append(_describe_key(kv.rows[key], r.FOUND))
-            size += len(rows[-1].value or b"")
-            key = kv.ordered.first_key_from(key + "\0")
+        transfers = versions.list_transfers_after(index, prefixes)
+        if loss := self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes)):
+            index = self._store.index
+        elif transfers:
+            index, loss = transfers[-1], r.Reason.KEYS_MOVED.value
+        # With a later value, the versions before it could not be recorded in their order.
+        former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
         next_key = end if end.startswith(request.prefix) else ""
-        return r.KeyValues(index=self._store.index, rows=rows, next_key=next_key, excluded=excluded)
+        for key, _ in groupby(merge(self._iterate_keys(start), sorted(former))):
+            if not key.startswith(request.prefix) or (end and key >= end):
+                break
+            if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
+                next_key = key
+                break
+            if entry := former[key] if key in former else kv.rows[key]:
+                rows.append(_describe_key(entry, r.FOUND))
+                size += len(entry.value or b"")
+        return r.KeyValues(index=index, loss=loss, rows=rows, next_key=next_key, excluded=excluded)
+
+    def _iterate_keys(self, start: str) -> Iterator[str]:
+        while (key := self._store.kv.ordered.first_key_from(start)) is not None:
+            yield key
+            start = key + "\0"
 
     def _find_loss(self, after: int, *, is_complete: bool) -> str:
         if not self._store.feed.started_at <= after <= self._store.index:
@@ -248,6 +257,21 @@ def _describe_registration(node: str, row: Node | NodeService, action: str, inde
     return r.CatalogRow(
         time=changed_at, state_index=index, action=action, kind=kind, node=node, service=service, service_id=service_id
     )
+
+
+def _describe_versions(changes: Iterable[KeyChange], changed_at: int) -> Iterator[r.KeyRow]:
+    """Yield a row for each key of one command. No reader sees the values within a transaction."""
+    by_key: dict[str, KeyChange] = {}
+    for change in changes:
+        by_key[change.key] = replace(by_key[change.key], new=change.new) if change.key in by_key else change
+    for key, change in by_key.items():
+        if change.new is not None:
+            row = _describe_key(change.new, r.MODIFIED if change.old else r.CREATED, changed_at)
+        elif change.old or change.dropped_index:
+            row = r.KeyRow(time=changed_at, state_index=change.index, action=r.DELETED, key=key)
+        else:
+            continue
+        yield replace(row, previous_index=change.dropped_index) if change.dropped_index else row
 
 
 def _describe_key(entry: DirEntry, action: str, changed_at: int = 0) -> r.KeyRow:

@@ -6,7 +6,7 @@ rows, and only differences are added. That can be repeated, so it may take sever
 
 import logging
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -120,31 +120,24 @@ class Writer:
 
     # --- Keys ---
 
-    def add_keys(
-        self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "", earlier: Mapping[str, int] | None = None
-    ) -> None:
+    def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
         """Add the rows that are new versions, and a gap if the version before one of them is missing.
 
-        `part` is the prefix to which `progress` applies, if it is not that of the main group. `earlier` is that of `KeyChanges`.
+        `part` is the prefix to which `progress` applies, if it is not that of the main group.
         """
         newest = {row.key: row for chunk in _divide(rows) for row in tables.select_newest_keys(self._connection, chunk)}
-        (has_all_keys,) = self._connection.execute("SELECT last_removed_id = 0 FROM totals WHERE name = ?", [r.KV]).fetchone()
         versions, has_skipped = [], False
         for row in rows:
-            known, earlier_index = newest.get(row.key), (earlier or {}).get(row.key)
-            is_next = _is_next(row, known, earlier_index, has_all_keys=has_all_keys)
-            is_same = _summarize(row) == _summarize(known)
-            if known is not None and known.previous_index is None:
-                # A list of the keys may have had that version before the changes that led to it were read.
-                has_skipped |= earlier_index not in (None, row.state_index)
-            if is_same and known is not None and known.state_index == row.state_index:
-                continue
-            if not is_next:
+            known = newest.get(row.key)
+            if not _is_next(row, known):
                 # This row is needed even if its content is the same: the key may have had another one in between.
-                versions.append(row)
+                versions.append(replace(row, previous_index=None))
                 has_skipped = True
-            elif not is_same:
+            elif _summarize(row) != _summarize(known):
                 versions.append(_link(row, known))
+            else:
+                continue
+            newest[row.key] = row
         start = self.read_part_positions().get(part) if part else self.read_position(KEY_TABLES)
         with self._transaction():
             self._add_rows(r.KV, versions, progress.now)
@@ -274,24 +267,18 @@ def _read_meta(connection: sqlite3.Connection, name: str, kind: Any) -> Any:
         raise sqlite3.DatabaseError(f'"{name}" is damaged: {error}') from None
 
 
-def _is_next(row: r.KeyRow, known: r.KeyRow | None, earlier_index: int | None, *, has_all_keys: bool) -> bool:
-    """Return whether `known`, the newest row of a key, has the content that the key had directly before the change in `row`.
-
-    `earlier_index` is from `KeyChanges.earlier`. `has_all_keys`: no row was ever removed, so a key without one did not exist.
-    """
-    if earlier_index is None:
-        return row.action == r.DELETED or (row.action == r.CREATED) == (_summarize(known) is None)
-    if earlier_index == row.state_index:
-        # No reader sees the values within a transaction. It may have deleted the key first, so its action tells nothing.
-        return known is not None or has_all_keys
-    return known is not None and known.state_index == earlier_index
+def _is_next(row: r.KeyRow, known: r.KeyRow | None) -> bool:
+    """Return whether `known`, the newest row of a key, has the content that the key had directly before the change in `row`."""
+    if row.previous_index:
+        return known is not None and known.state_index == row.previous_index != row.state_index
+    return (row.action == r.CREATED) == (_summarize(known) is None)
 
 
 def _link(row: r.KeyRow, previous: r.KeyRow | None) -> r.KeyRow:
     """Return `row` as the version directly after `previous`."""
     if previous is None or previous.action == r.DELETED:
         return replace(row, previous_index=0)
-    return replace(row, previous_index=previous.state_index, action=r.DELETED if row.action == r.DELETED else r.MODIFIED)
+    return replace(row, previous_index=previous.state_index)
 
 
 def _describe_key_gap(start: Position, now: int, reason: r.Reason) -> r.Gap:
