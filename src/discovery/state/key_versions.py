@@ -50,16 +50,17 @@ class _Buffer:
         versions, (free_versions, free_size) = self.versions, self.bound
         key_versions, key_size = free_versions // KEY_SHARE, free_size // KEY_SHARE
         kept: list[KeyChange] = []
+        # Number and size of the newer versions of a key, and the position of the oldest in `kept`, or -1 once it is marked.
         usage: dict[str, tuple[int, int, int]] = {}
-        """Number and size of the newer versions of a key, and the position of the oldest in `kept`, or -1 once it is marked."""
         while versions:
             if not len(versions) % _STEP:
                 yield
             version = versions.pop()
             key, old = version.key, version.old
-            size = len(key) + len(old.value or b"") if old else len(key)
+            # A single value must not displace all others, also if the configuration allows a very large one.
+            size = min(len(key) + len(old.value or b"") if old else len(key), key_size)
             count, total, position = usage.get(key) or (0, 0, -1)
-            if count and (count >= key_versions or total + size > key_size):
+            if count >= key_versions or total + size > key_size:
                 if position >= 0:
                     kept[position] = replace(kept[position], dropped_index=version.index)
                     usage[key] = (key_versions, total, -1)

@@ -31,6 +31,7 @@ from discovery.features.history.tables import FOREVER
 from discovery.model import commands as c
 from discovery.model.timestamp import Timestamp
 from discovery.state import key_versions
+from discovery.state.change_feed import ChangeFeed
 from tests.state.store_helpers import StoreHarness, encode_snapshot, kv_op
 
 KEYS: Final = ("c/a", "c/d/b", "c/d/c")
@@ -82,8 +83,7 @@ class Rig(StoreHarness):
 
     def flood(self, prefix: str = "c/flood/") -> None:
         """Write more keys than the server holds versions."""
-        for number in range(2 * BOUND.versions + 1):
-            self.set(f"{prefix}{number}", b"%d" % self.store.index)
+        self.txn(*(kv_op("set", f"{prefix}{number}", b"") for number in range(BOUND.versions + 1)))
         self.delete_tree(prefix)
 
     def repeat(self, key: str, size: int = 1) -> None:
@@ -94,6 +94,12 @@ class Rig(StoreHarness):
     def change_server(self) -> None:
         """Continue with a server that has just started from a snapshot."""
         self.store.feed.reset(self.store.index)
+
+    def step_at_new_server(self) -> None:
+        """Let the recorder make one call at a server that has just started, and the next ones at the former server."""
+        feed, self.store.feed = self.store.feed, ChangeFeed(self.store.index)
+        self.step()
+        self.store.feed = feed
 
     def save(self) -> None:
         self._backup = encode_snapshot(self.store)
@@ -221,7 +227,8 @@ writes = st.one_of(
 )
 events: st.SearchStrategy[Action]
 events = st.tuples(st.sampled_from(["step", "step", "catch_up", "restart", "flood", "change_server", "save", "restore"]))
-events |= st.tuples(st.just("repeat"), keys, st.sampled_from([1, 200]))
+AWAY: Final = ("step_at_new_server",)
+events |= st.just(AWAY) | st.tuples(st.just("repeat"), keys, st.sampled_from([1, 200]))
 sequences = st.lists(st.tuples(st.lists(writes, max_size=3), events), min_size=3, max_size=10).map(
     lambda rounds: [action for written, event in rounds for action in (*written, event)]
 )
@@ -240,6 +247,9 @@ REPLACE: Final = ("transact", [("delete", KEYS[0], b""), ("set", KEYS[0], b"2")]
 @example([*record(b"1"), *write(b"2"), ("flood",), ("step",), ("restart",), *write(b"3")], 1000, 1000)
 @example([*record(b"1"), ("restart",), ("step",), *write(b"2", b"3"), ("step",), *write(b"4")], 1000, 1000)
 @example([*record(b"1", b"2"), ("save",), *write(b"3"), ("restore",)], 1000, 1000)
+@example([*record(b"1"), *write(b"2", b"3", b"4"), AWAY, ("step",), ("restart",)], 1000, 1000)
+@example([*record(b"1"), *write(b"2", b"3"), *write(b"1", key=KEYS[1]), AWAY, ("step",), ("restart",)], 1, 1000)
+@example([*record(b"1"), ("restart",), ("step",), *write(b"2", b"3", b"4"), AWAY], 1000, 1000)
 def test_rollback_restores_the_previous_version_or_refuses(actions: list[Action], page_rows: int, max_rows: int) -> None:
     with run_rig(page_rows, max_rows) as rig:
         for action in [*actions, ("catch_up",)]:
@@ -250,6 +260,8 @@ def test_rollback_restores_the_previous_version_or_refuses(actions: list[Action]
         for key, versions in rig.versions.items():
             rows = rig.read("kv", key=key, is_ascending=True)["Rows"]
             assert gaps or [Content(), *map(Content.of, rows)] == versions
+            written = [row["Index"] for row in rows if row["Action"] != "found"]
+            assert written == sorted(written)
             for older, newer in pairwise(rows):
                 assert newer["AfterGap"] or (Content.of(older), Content.of(newer)) in pairwise(versions)
 
@@ -294,6 +306,24 @@ def test_busy_key_loses_only_its_own_versions(page_rows: int, max_rows: int, siz
         assert rig.read("kv", key=KEYS[1], is_ascending=True)["Rows"][0]["AfterGap"]
         assert {gap["Reason"] for gap in rig.read("gaps")["Rows"]} == {"overwritten"}
         assert rig.read("kv")["Start"] <= rig.read("kv", is_ascending=True)["Rows"][0]["Time"]
+
+
+def test_copy_of_the_keys_starts_again_when_a_busy_key_has_lost_as_much_as_the_file_holds() -> None:
+    with run_rig(max_rows=5) as rig:
+        cursor = rig.read("kv", is_ascending=True)["Cursor"]
+        rig.perform(*record(*(b"%d" % number for number in range(6))))
+        assert not rig.read("kv", is_ascending=True, cursor=cursor).get("Reset")
+        rig.connection.execute("UPDATE meta SET value = ? WHERE name = 'displaced bytes'", [History().max_bytes - 1])
+        rig.perform(*record(b"last"))
+        assert rig.read("kv", is_ascending=True, cursor=cursor)["Reset"]
+
+
+def test_new_history_does_not_get_earlier_values() -> None:
+    with run_rig() as rig:
+        rig.perform(*record(b"secret", b"2"))
+        rig.connection.executescript("DELETE FROM kv; DELETE FROM meta WHERE name = 'position of kv'")
+        rig.perform(("restart",), ("catch_up",))
+        assert rig.connection.execute("SELECT action, value FROM kv").fetchall() == [("found", b"2")]
 
 
 def test_locks_are_no_versions() -> None:

@@ -21,7 +21,7 @@ _EDIT = """async (cases) => {
 
 
 def wait_for_version(agent: Agent, key: str, value: bytes | None) -> None:
-    """Wait for the history, which skips a value that is overwritten at once."""
+    """Wait until the history has the value."""
     expected = [value and base64.b64encode(value).decode()]
     until(
         lambda: [row["Value"] for row in agent.http("GET", f"/v1/history/kv?key={key}&limit=1")["Rows"]] == expected,

@@ -160,9 +160,11 @@ class KeyChanges(ChangesReply, frozen=True, kw_only=True):
     """Versions of keys up to `index`, oldest first.
 
     `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
+    `last_move` is the index of the last move of keys after that of the request, or 0.
     """
 
     rows: list[KeyRow] = always(new_list)
+    last_move: int = 0
     excluded: list[str] = always(new_list)
 
 
@@ -181,7 +183,7 @@ class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyValues(ChangesReply, frozen=True, kw_only=True):
     """Page of keys in order. `next_key` is the start of the next page, or empty after the last.
 
-    After a loss, `index` is that of a later state than the requested one. `excluded` is as in `KeyChanges`.
+    With `loss`, these are the present keys instead of the requested state. `excluded` is as in `KeyChanges`.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -210,7 +212,9 @@ def get_page_start(request: KeyValuesRequest) -> str | None:
 def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
     """Return the changes of several Raft groups, up to the index that all have reached."""
     if losses := [reply for reply in replies if reply.loss]:
-        return KeyChanges(index=min(request.max_index, max(reply.index for reply in losses)), loss=losses[0].loss)
+        # The groups record one move at different indexes.
+        index = max(reply.index if reply.loss else reply.last_move for reply in replies)
+        return KeyChanges(index=min(request.max_index, index), loss=losses[0].loss)
     index = min(request.max_index, *(reply.index for reply in replies))
     rows = merge(*(reply.rows for reply in replies), key=lambda row: row.time)
     has_more = any(reply.has_more for reply in replies)

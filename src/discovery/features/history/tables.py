@@ -37,7 +37,7 @@ _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",)}
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
-CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, displaced_bytes INTEGER);
+CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, last_removed_id INTEGER);
 CREATE TABLE gaps (id INTEGER PRIMARY KEY AUTOINCREMENT, start_time INTEGER, end_time INTEGER, reason TEXT, tables TEXT);
 CREATE INDEX gaps_end ON gaps (end_time);
 """
@@ -52,12 +52,13 @@ CREATE TRIGGER {name}_insert BEFORE INSERT ON {name} BEGIN
     UPDATE totals SET rows = rows + 1, bytes = bytes + NEW.bytes WHERE name = '{name}';
 END;
 CREATE TRIGGER {name}_delete AFTER DELETE ON {name} BEGIN
-    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes,
+    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes, last_removed_id = max(last_removed_id, OLD.id),
         complete_since = max(complete_since, CASE OLD.ended WHEN {forever} THEN OLD.time ELSE OLD.ended END)
         WHERE name = '{name}';
 END;
 """
 _KEY_TOTALS: Final = f"""
+INSERT INTO meta VALUES ('displaced bytes', 0);
 CREATE TABLE key_totals (key TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER) WITHOUT ROWID;
 CREATE INDEX key_totals_rows ON key_totals (rows) WHERE rows > {PROTECTED_VERSIONS};
 CREATE INDEX key_totals_bytes ON key_totals (bytes) WHERE rows > {PROTECTED_VERSIONS};

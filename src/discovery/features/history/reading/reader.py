@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
+from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
-from discovery.features.history.records import CATALOG, CHECKS, SECOND, TABLES
+from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import InvalidRequest
@@ -68,6 +69,7 @@ class HistoryReader:
         self._store = store
         self._node = options.node_name
         self._kv_prefixes = options.history.kv_prefixes
+        self._max_bytes = options.history.max_bytes
         self._needs_list = options.acl.enable_key_list_policy
         self._lock = asyncio.Lock()
 
@@ -84,7 +86,7 @@ class HistoryReader:
         # This comes first, so that the rows are at least as new as the index.
         recorded_index = await self._run(partial(find_recorded_index, key=request.key)) if request.key else None
         ids, start = await self._run(lambda connection: (selection.find_ids(connection), find_start(connection, request.table)))
-        cursors = Cursors(self._store.id, request.table, self._node)
+        cursors = Cursors(await self._find_cursor_secret(request), request.table, self._node)
         position = cursors.decode(request.cursor)
         is_foreign = bool(request.cursor) and position is None
         if is_foreign and not request.is_ascending:
@@ -105,6 +107,12 @@ class HistoryReader:
             stopped_seconds=self._measure_stopped_seconds(),
             recorded_index=recorded_index,
         )
+
+    async def _find_cursor_secret(self, request: HistoryRequest) -> str:
+        """Return the id of the file. For a copy of the keys it changes, so that the versions of a busy key cannot fill that."""
+        is_copy = request.table == KV and request.is_ascending
+        generation = await self._run(read_displaced_bytes) // self._max_bytes if is_copy else 0
+        return f"{self._store.id}{generation or ''}"
 
     async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:
         periods = await self._run(partial(health.find_periods, request=request)) if visibility.sees_selection() else []

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
+from discovery.features.history.tables import FOREVER
 from discovery.model.errors import DiscoveryError
 from discovery.tasks import runtime
 from discovery.telemetry import fields
@@ -146,45 +147,48 @@ class Followers:
                 max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
                 prefixes=prefixes,
                 is_part=bool(part),
-                start_time=0 if position else start_time,
+                start_time=start_time if position is None else FOREVER if position.loss else 0,
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)
             reason = self._interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
+            reason = (position and position.loss) or reason
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
+            reached = progress.position
             # The writer takes its rows for the state at its position. After a loss, that holds only once all keys are compared.
-            if not reply.loss:
-                await self._submit(partial(self._writer.add_keys, reply.rows, progress, part), _count_bytes(reply.rows))
-                position = progress.position
-            elif position:
-                await self._submit(partial(self._writer.add_keys, [], replace(progress, position=position), part), 0)
+            position = position and replace(position, loss=reason) if reply.loss else reached
+            if position:
+                await self._add_keys(reply.rows, replace(progress, position=position), part)
             yield reply, position
             if reply.loss or (is_resuming and not reply.has_more):
-                is_resuming, reached = False, progress.position
-                while lost := await self._compare_keys(prefixes, reached.index, is_part=bool(part)):
-                    progress = _measure_progress(position, lost, current_at, lost.loss, KEY_TABLES)
-                    if position:
-                        await self._submit(partial(self._writer.add_keys, [], replace(progress, position=position), part), 0)
-                    reached = progress.position
+                is_resuming = False
+                async for page_request, page in self._list_keys(prefixes, reached.index, is_part=bool(part)):
+                    if page.loss and not reached.loss:
+                        position = reached = replace(position or reached, loss=page.loss)
+                        await self._add_keys([], Progress(position, progress.now), part)
+                        yield reply, position
+                    job = partial(self._writer.compare_keys, page_request, page, read_clock())
+                    await self._submit(job, _count_bytes(page.rows))
                 position = reached
-                await self._submit(partial(self._writer.add_keys, [], Progress(position, progress.now), part), 0)
+                await self._add_keys([], Progress(position, progress.now), part)
                 yield reply, position
             await asyncio.sleep(_PAUSE_SECONDS if reply.rows and not reply.has_more else 0)
 
-    async def _compare_keys(self, prefixes: list[str], index: int, *, is_part: bool) -> r.KeyValues | None:
-        """Add the differences to the state at `index`. If some keys were in a later state, return the page with the latest."""
-        lost = None
+    async def _add_keys(self, rows: list[r.KeyRow], progress: Progress, part: str) -> None:
+        await self._submit(partial(self._writer.add_keys, rows, progress, part), _count_bytes(rows))
+
+    async def _list_keys(
+        self, prefixes: list[str], index: int, *, is_part: bool
+    ) -> AsyncIterator[tuple[r.KeyValuesRequest, r.KeyValues]]:
+        """Yield the pages of the keys at `index` with their requests."""
         for prefix in prefixes:
             request = r.KeyValuesRequest(prefix=prefix, state_index=index, is_part=is_part)
             while True:
                 page = await self._source.list_keys(request)
-                await self._submit(partial(self._writer.compare_keys, request, page, read_clock()), _count_bytes(page.rows))
-                if page.loss and (lost is None or page.index > lost.index):
-                    lost = page
+                yield request, page
                 if not page.next_key:
                     break
                 request = replace(request, start=page.next_key)
-        return lost
 
 
 def _intersect_prefixes(first: Iterable[str], second: Iterable[str]) -> set[str]:

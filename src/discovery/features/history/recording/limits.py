@@ -29,6 +29,11 @@ def check_free_space(directory: Path) -> None:
         raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required * _RESERVE_FACTOR}")
 
 
+def read_displaced_bytes(connection: sqlite3.Connection) -> int:
+    """Return the size of all versions that busy keys have lost. The start of the history does not show their removal."""
+    return int(connection.execute("SELECT value FROM meta WHERE name = 'displaced bytes'").fetchone()[0])
+
+
 class Limits:
     """Removal of rows. Those whose state has ended first are removed first, so the present states remain longest."""
 
@@ -92,10 +97,8 @@ class Limits:
         # The other keys are as complete as before.
         complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'kv'")
         execute("DELETE FROM kv WHERE key = ? AND id <= ?", [key, last_id])
-        execute(
-            "UPDATE totals SET complete_since = ?, displaced_bytes = displaced_bytes + ? WHERE name = 'kv'",
-            [complete_since, removed_bytes],
-        )
+        execute("UPDATE totals SET complete_since = ? WHERE name = 'kv'", [complete_since])
+        execute("UPDATE meta SET value = value + ? WHERE name = 'displaced bytes'", [removed_bytes])
         first = "(SELECT min(id) FROM kv WHERE key = ?)"
         (following,) = execute(f"SELECT time FROM kv WHERE id = {first}", [key]).fetchone()
         execute(f"UPDATE kv SET previous_index = NULL WHERE id = {first}", [key])

@@ -134,7 +134,7 @@ class ChangeSource:
             for row in _describe_versions(changes, _parse_time(feed.find_key_time(index))):
                 rows.append(row)
                 size += len(row.key) + len(row.value or b"")
-        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index)
+        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
@@ -142,11 +142,9 @@ class ChangeSource:
         start, prefixes, index = max(request.prefix, request.start), (request.prefix,), request.state_index
         # The page of a part ends where another Raft group serves the keys.
         excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
-        transfers = versions.list_transfers_after(index, prefixes)
-        if loss := self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes)):
+        loss = self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes))
+        if loss := r.Reason.KEYS_MOVED.value if versions.list_transfers_after(index, prefixes) else loss:
             index = self._store.index
-        elif transfers:
-            index, loss = transfers[-1], r.Reason.KEYS_MOVED.value
         # With a later value, the versions before it could not be recorded in their order.
         former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
         next_key = end if end.startswith(request.prefix) else ""

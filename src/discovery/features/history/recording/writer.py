@@ -34,10 +34,14 @@ _CLOCK_JUMP: Final = 60 * r.SECOND
 
 
 class Position(msgspec.Struct, frozen=True):
-    """State index up to which changes have been read, and a time before all later changes."""
+    """State index up to which changes have been read, and a time before all later changes.
+
+    `loss` is the reason why the rows of keys may be from a later state. The changes after the index must then not be read.
+    """
 
     index: int
     time: int
+    loss: str = ""
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ const GAP_CAUSES = {
   no_servers: "The recording agent had no contact to the servers.",
   snapshot: "The state was replaced by a snapshot.",
   too_many_changes: "There were too many changes.",
-  overwritten: "The key changed again before it was recorded.",
+  overwritten: "The key had too many versions.",
   disk_full: "The disk of the history was full.",
   file_error: "The history could not be written.",
   permission_denied: "The token of the history lacked a permission.",

@@ -1,0 +1,81 @@
+"""All versions of keys reach the recorders of servers and of a client agent, through pauses, elections and moves."""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.agents import Agent, current_back_end, until
+from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, run_ranges
+
+from .test_recording import HISTORY, select, wait_for
+
+KEYS = ("config/plain", "config/ranged/a/1", "config/ranged/z/1")
+
+
+class Writers:
+    """One writer for each key. The versions are the numbers below `count`."""
+
+    def __init__(self, cluster: RangeCluster) -> None:
+        self._cluster = cluster
+        self.count = 0
+
+    def write(self, count: int = 5) -> None:
+        server = next(server for server in self._cluster.servers if server.process is not None)
+
+        def write_key(key: str) -> None:
+            for number in range(self.count, self.count + count):
+                until(partial(server.put, key, b"%d" % number), f"a write of {key}")
+
+        with current_back_end().create_executor(len(KEYS)) as pool:
+            list(pool.map(write_key, KEYS))
+        self.count += count
+
+    def wait_until_recorded(self) -> None:
+        for agent in (agent for agent in self._cluster.agents if agent.process is not None):
+            for key in KEYS:
+                versions = [(b"%d" % number,) for number in range(self.count)]
+                wait_for(agent, f"value FROM kv WHERE key = '{key}' ORDER BY time", versions)
+
+
+@contextmanager
+def paused(agent: Agent) -> Iterator[None]:
+    agent.signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        agent.signal(signal.SIGCONT)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
+    with run_ranges(RangeCluster(tmp_path, 3, clients=1, flags=[HISTORY])) as created:
+        for agent in created.agents:
+            wait_for(agent, "count(*) FROM meta WHERE name = 'position of kv'", [(1,)])
+        yield created
+
+
+def test_paused_recorder_gets_each_version_through_moves_and_a_change_of_leader(cluster: RangeCluster) -> None:
+    client, writers = cluster.clients[0], Writers(cluster)
+
+    def split() -> None:
+        cluster.servers[0].http("PUT", "/v1/operator/range/split/config/ranged/m/")
+        until(lambda: len(cluster.list_ranges()["Ranges"]) == 2, "the split", SETTLE_SECONDS)
+        cluster.wait_until_healthy("config/ranged/")
+
+    for move in (partial(cluster.create, "config/ranged/", Depth=1), split):
+        with paused(client):
+            writers.write()
+            move()
+            writers.write()
+        writers.wait_until_recorded()
+    with paused(client):
+        writers.write()
+        kill_with_range_processes(cluster.leader())
+        writers.write()
+    writers.wait_until_recorded()
+    assert select(client, "key FROM kv WHERE previous_index IS NULL") == []
+    assert select(client, "DISTINCT reason FROM gaps WHERE tables = 'kv' AND reason != 'keys_moved'") == []
