@@ -180,7 +180,7 @@ class Fleet:
         self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
         """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
-        self._snapshot_threshold = rng.choice([16, 16384])
+        self.snapshot_threshold = rng.choice([16, 16384])
         self._authority = Authority(folder)
         self._users = _Users(back_end)
         self._tasks: list[asyncio.Task[Any]] = []
@@ -254,8 +254,8 @@ class Fleet:
         of_servers = {
             "bootstrap_expect": size,
             "autopilot": {"min_quorum": size if self.has_min_quorum else 0},
-            "raft_snapshot_threshold": self._snapshot_threshold,
-            "raft_trailing_logs": self._snapshot_threshold // 2,
+            "raft_snapshot_threshold": self.snapshot_threshold,
+            "raft_trailing_logs": self.snapshot_threshold // 2,
             "raft_snapshot_interval": "5s",
         }
         machine.config = {key: value for key, value in machine.config.items() if key not in of_servers}

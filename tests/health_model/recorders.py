@@ -69,7 +69,9 @@ class Recorders(Part):
         super().__init__(fleet)
         self._items: list[_Item] = []
         self._tokens: list[dict[str, str]] = []
-        self._healthy_at = 0.0
+        self._healthy_at = math.inf
+        self._may_have_gaps = fleet.snapshot_threshold < 1000
+        """Whether a server may have started from a snapshot. Pauses, elections and starts from the log cause no gap."""
 
     def configure(self, machine: Machine) -> None:
         """Keep a history on every agent that has no running recorder of its role beside it."""
@@ -143,6 +145,7 @@ class Recorders(Part):
         return "PUT", "/v1/catalog/register", {"Node": _NODE, "Address": "192.0.2.2", "Check": check}
 
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
+        self._may_have_gaps = True
         for item in self._items:
             item.is_certain, item.restored = False, min(item.restored, called)
 
@@ -180,6 +183,7 @@ class Recorders(Part):
                 is_old = _parse_time(gap["EndTime"]) < self._healthy_at
                 assert gap["Reason"] not in _BEYOND_BOUNDS, f"{recorder} has a gap within the documented bounds: {gap}"
                 assert is_old or self.fleet.has_had_outage, f"{recorder} has a gap without a fault: {gap}"
+                assert is_old or self._may_have_gaps, f"{recorder} has a gap although the servers had all changes: {gap}"
             for table in ("kv", "checks"):
                 rows, start = self._read(recorder, table)
                 missed = [(_parse_time(gap["StartTime"]), _parse_time(gap["EndTime"])) for gap in gaps if table in gap["Tables"]]
@@ -207,7 +211,7 @@ def _compare(item: _Item, rows: list[Row], gaps: list[tuple[float, float]], deta
         previous, position = position, contents.index(content, position + 1)
         recorded.add(position)
         has_skipped = any(change.tick < item.restored for change in item.changes[previous + 1 : position])
-        if item.table == "kv":
+        if item.table == "kv" and (row is not rows[0] or row["Action"] != "found"):
             assert row["AfterGap"] or not has_skipped, f"a rollback would skip a version before {row}; {details}"
     for position, change in enumerate(item.changes):
         is_in_gap = any(start <= change.returned and change.called <= end for start, end in gaps)
