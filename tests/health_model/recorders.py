@@ -23,7 +23,8 @@ _NODE: Final = "recorded"
 _RULES: Final = f'key_prefix "" {{ policy = "write" }} node "{_NODE}" {{ policy = "write" }}'
 _STATUSES: Final = ("passing", "warning", "critical")
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.01, 0.3, 1.5)
-_BEYOND_BOUNDS: Final = ("overwritten", "too_many_changes", "size_limit", "permission_denied")
+_FILE_ERROR: Final = "its file cannot be used"
+_BEYOND_BOUNDS: Final = ("file_error", "overwritten", "too_many_changes", "size_limit", "permission_denied")
 """Reasons of gaps that no history can cause, because its changes are few."""
 
 Row = dict[str, Any]
@@ -178,9 +179,11 @@ class Recorders(Part):
 
     def check_history(self) -> None:
         for recorder in self._list_recorders():
+            assert _FILE_ERROR not in recorder.log(), f"{recorder} blames its file, which no fault damages"
             gaps = self._read(recorder, "gaps")[0]
             for gap in gaps:
-                is_old = _parse_time(gap["EndTime"]) < self._healthy_at
+                # A new server also replays the move into the range.
+                is_old = _parse_time(gap["EndTime"]) < self._healthy_at or gap["Reason"] == "keys_moved"
                 assert gap["Reason"] not in _BEYOND_BOUNDS, f"{recorder} has a gap within the documented bounds: {gap}"
                 assert is_old or self.fleet.has_had_outage, f"{recorder} has a gap without a fault: {gap}"
                 assert is_old or self._may_have_gaps, f"{recorder} has a gap although the servers had all changes: {gap}"

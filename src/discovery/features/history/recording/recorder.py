@@ -62,11 +62,11 @@ class Recorder:
             try:
                 await self._record()
             except* (DiscoveryError, sqlite3.Error, OSError) as errors:
-                self._report_failure(errors.exceptions[0])
+                self._report_failure(_find_first(errors))
             except* Exception as errors:
                 # SQLite returns damaged values unchecked, so a damaged file can cause any exception.
-                report_failure("history cannot be recorded", errors.exceptions[0])
-                self._report_failure(errors.exceptions[0])
+                report_failure("history cannot be recorded", _find_first(errors))
+                self._report_failure(_find_first(errors))
             await self._store.close()
             await asyncio.sleep(_RETRY_SECONDS[min(self._failures, len(_RETRY_SECONDS)) - 1])
 
@@ -151,6 +151,11 @@ class Recorder:
         self._failures += 1
         self._store.open_gap = Gap(start_time=self._recorded_until, end_time=read_clock(), reason=reason, tables=TABLES)
         self._metrics.gauge(STOPPED).set(1)
+
+
+def _find_first(error: BaseException) -> BaseException:
+    """Return the first error of nested groups of tasks."""
+    return _find_first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 def _find_reason(error: BaseException) -> Reason:
