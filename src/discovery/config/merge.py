@@ -16,10 +16,12 @@ from .tree import ConfigError
 COMMAND_LINE: Final = "command line"
 _ENABLES_ACL: Final = "acl_datacenter"
 """This key enables ACLs unless `acl.enabled` is set, as in Consul."""
+_DEV: Final = "-dev"
 _DEV_GOSSIP_SETTINGS: Final = {"gossip_interval": 0.1, "probe_interval": 0.1, "probe_timeout": 0.1, "suspicion_mult": 3}
 _DEV_SETTINGS: Final[Mapping[str, object]] = {
     "bind_addr": "127.0.0.1",
     "disable_keyring_file": True,
+    "history.kv_prefixes": ("",),
     "history.max_bytes": 64 << 20,
     "history.retention": 24 * 3600.0,
     "log_level": "DEBUG",
@@ -33,7 +35,7 @@ _DEV_SETTINGS: Final[Mapping[str, object]] = {
 
 def create_dev_settings() -> Settings:
     """Return the settings of `-dev`, which all other sources can override."""
-    return {key: Setting(value, "-dev") for key, value in _DEV_SETTINGS.items()}
+    return {key: Setting(value, _DEV) for key, value in _DEV_SETTINGS.items()}
 
 
 def merge(sources: Iterable[Settings]) -> Settings:
@@ -44,7 +46,7 @@ def merge(sources: Iterable[Settings]) -> Settings:
             before = result.get(key)
             result[key] = (
                 setting
-                if before is None
+                if before is None or before.location == _DEV
                 else Setting(
                     _combine(key, before.value, setting.value), setting.location, setting.alias, before.items + setting.items
                 )

@@ -14,6 +14,12 @@ def test_retention_may_be_given_in_days() -> None:
     assert load(FEATURES, sources).options.history.retention == 30.5 * 86_400
 
 
+@pytest.mark.parametrize(("text", "expected"), [("", ("",)), ("kv_prefixes = []", ()), ('kv_prefixes = ["a/"]', ("a/",))])
+def test_development_mode_records_all_keys_by_default(text: str, expected: tuple[str, ...]) -> None:
+    sources = Sources(dev=True, fragments=(f"history {{ {text} }}",))
+    assert load(FEATURES, sources).options.history.kv_prefixes == expected
+
+
 @pytest.mark.parametrize("setting", ['retention = "1ms"', "max_rows = 0", "max_bytes = 1000", 'kv_prefixes = ["/config"]'])
 def test_unusable_value_is_refused(setting: str) -> None:
     with pytest.raises(ConfigError, match=f"history.{setting.split()[0]} "):
