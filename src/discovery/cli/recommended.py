@@ -25,6 +25,8 @@ class Cluster(NamedTuple):
     """Servers of the other datacenters."""
     suffix: str = ""
     """End of the names of the folders that belong to no host. They differ between the datacenters of one directory."""
+    history_prefixes: tuple[str, ...] = ()
+    """Prefixes of the keys whose values the servers record."""
 
 
 _TLS: Final = """\
@@ -97,7 +99,7 @@ backup {{
 # Changes of checks and registrations. To record the values of keys too, add for example: kv_prefixes = ["config/"]
 history {{
   retention = "30d"
-}}
+{kv_prefixes}}}
 """
 _CLIENT: Final = """
 # Allow script checks, but only if they are defined in the files of this folder.
@@ -169,12 +171,14 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         return text + _CLIENT
     if cluster.wan_servers:
         text += _WAN.format(servers=json.dumps(cluster.wan_servers))
+    prefixes = json.dumps(cluster.history_prefixes, ensure_ascii=False)
     return text + _SERVER.format(
         count=len(cluster.servers),
         https_address=address or ("::" if is_ipv6 else "0.0.0.0"),
         https_port=HTTPS_PORT,
         origins=f'http_config {{\n  allowed_origins = ["https://{format_https_address(name)}"]\n}}\n' if name else "",
         backup_dir=cluster.backup_dir,
+        kv_prefixes=f"\n  kv_prefixes = {prefixes}\n" if cluster.history_prefixes else "",
     )
 
 

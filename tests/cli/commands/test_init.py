@@ -170,6 +170,18 @@ def test_promotion_applies_to_all_later_runs(capsys: pytest.CaptureFixture[str])
     assert loaded[2].acl.tokens.replication
 
 
+def test_later_runs_keep_the_prefixes_of_the_history() -> None:
+    def read_prefixes(host: str) -> tuple[str, ...]:
+        return load_fragments(Path(host, "server.hcl").read_text()).options.history.kv_prefixes
+
+    assert INIT(["-history-prefix=config/", '-history-prefix=/"ü"', *SERVERS]) == 0
+    assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
+    assert read_prefixes("10.0.1.10") == read_prefixes("10.0.1.13") == ("config/", '"ü"')
+    assert INIT(["-overwrite", "-history-prefix=", *SERVERS, "10.0.1.13"]) == 1
+    assert INIT(["-overwrite", "-history-prefix=/", *SERVERS, "10.0.1.13"]) == 0
+    assert read_prefixes("10.0.1.10") == ("",)
+
+
 def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
     assert INIT(["-config-dir=/srv/discovery", "-backup-dir=/mnt/old", *SERVERS]) == 0
     assert INIT(["-overwrite", "-client=web1", *SERVERS]) == 0

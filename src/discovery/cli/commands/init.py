@@ -101,6 +101,8 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """Primary datacenter, if that is no longer the first one."""
     directories: dict[str, tuple[str, str]] = {}
     """`config_dir` and `backup_dir` of the later datacenters that have other ones."""
+    history_prefixes: dict[str, tuple[str, ...]] = {}
+    """`history.kv_prefixes` of the datacenters that have some."""
 
     def get_directories(self, datacenter: str) -> tuple[str, str]:
         return self.directories.get(datacenter, (self.config_dir, self.backup_dir))
@@ -240,10 +242,23 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
             raise CommandError(f"{host} has files here, and needs the options -dc={datacenters[host]} -domain={former.domain}")
     known = [host for host in list_hosts("client") if host not in servers and datacenters.get(host) == datacenter]
     config_dir, backup_dir = directories["config-dir"], directories["backup-dir"]
-    cluster = Cluster(servers, datacenter, args.text("domain"), config_dir, backup_dir, primary, wan_servers, suffix)
+    prefixes = _choose_history_prefixes(args, former)
+    cluster = Cluster(servers, datacenter, args.text("domain"), config_dir, backup_dir, primary, wan_servers, suffix, prefixes)
     shared = SHARED_CLIENT + suffix
     nodes = _name_nodes(dict(named) | {host: "" for host in known if host not in (*clients, shared)}, servers)
     return cluster, nodes | {shared: ""}
+
+
+def _choose_history_prefixes(args: Arguments, former: _Record | None) -> tuple[str, ...]:
+    """Return the prefixes of this run, or else those of the last one: a server erases the values of a prefix that it loses."""
+    prefixes = args.texts("history-prefix")
+    if "" in prefixes:
+        raise CommandError("-history-prefix is empty. To record all keys, including secrets, set it to /")
+    for prefix in prefixes:
+        if not prefix.isprintable() or "${" in prefix:
+            raise CommandError(f"-history-prefix={prefix!r} cannot be written to the configuration. Use a shorter prefix.")
+    recorded = former.history_prefixes.get(args.text("dc"), ()) if former else ()
+    return tuple(prefix.lstrip("/") for prefix in prefixes) or recorded
 
 
 def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mapping[str, str]) -> str:
@@ -341,6 +356,9 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
     else:
         own = {cluster.datacenter: (cluster.config_dir, cluster.backup_dir)}
         record = msgspec.structs.replace(former, directories=former.directories | own)
+    if cluster.history_prefixes:
+        prefixes = record.history_prefixes | {cluster.datacenter: cluster.history_prefixes}
+        record = msgspec.structs.replace(record, history_prefixes=prefixes)
     if not cluster.primary and cluster.datacenter != record.get_primary():
         record = msgspec.structs.replace(record, promoted=cluster.datacenter)
     authority, files = open_authority(cluster.domain, may_create=former is None)
@@ -395,6 +413,7 @@ INIT: Final = Action(
         Flag("days", FlagType.INT, "Validity of new certificates in days.", default=365),
         Flag("config-dir", help="Folder on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
         Flag("backup-dir", help="Folder on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
+        Flag("history-prefix", FlagType.LIST, 'Prefix of keys whose values are recorded, for "kv rollback". May be repeated.'),
         Flag("overwrite", FlagType.BOOL, "Whether to replace settings that differ. Keys, certificates and tokens always remain."),
         Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
         Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
