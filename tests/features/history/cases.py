@@ -3,10 +3,29 @@
 from typing import Final
 
 from discovery.features.history import records as history
-from tests.features.cases import Case
+from discovery.features.history import schema as s
+from tests.features.cases import Case, FixedLog
 
 ACCESS_CASES: Final = (
     Case(history.HISTORY_CATALOG_CHANGES, history.CatalogChangesRequest(max_query_time=1), ("node:read:*", "service:read:*")),
     Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), ("key:read:k/*",)),
     Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), ("key:read:k/*",)),
+    Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1"), ("operator:write", "key:write:k/1")),
+    Case(s.HISTORY_ERASE, s.EraseRequest(key="k/", is_prefix=True), ("operator:write", "key:write:k/*")),
+    Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
+    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, prefixes=("k/",)), ("key:read:k/*",)),
+)
+COMMAND_TAGS: Final = (("ErasureChange", 140),)
+
+_RECORDER: Final = s.KeyRecorder("n1", ("a/", "b/"), "")
+FIXED_LOGS: Final = (
+    FixedLog(
+        "history",
+        [
+            [s.ErasureChange([], _RECORDER), s.ErasureChange([], erasure=s.Erasure("1", "a/", is_prefix=True))],
+            [s.ErasureChange([_RECORDER], s.KeyRecorder("n2", ("",), "d"), s.Erasure("2", "a/", is_prefix=True))],
+        ],
+        "c5798489eb5fd6b46842a98ad99cab0b739933094cfa9d1f71ca9be507c9fab3",
+        "9f9b1cb01548fce410b7a2281d7514acc6567e98f24e9a2ca9d6145f9cf5d483",
+    ),
 )

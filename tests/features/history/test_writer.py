@@ -3,6 +3,8 @@
 import asyncio
 import errno
 import os
+import random
+import re
 import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,13 +12,16 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.config.options import History
-from discovery.features.history import STOPPED
+from discovery.features.history import STOPPED, tables
 from discovery.features.history import records as r
 from discovery.features.history.recording import recorder
+from discovery.features.history.recording.erasure import overwrite_removed
 from discovery.features.history.recording.limits import check_free_space
 from discovery.features.history.recording.writer import CATALOG_TABLES, Position, Progress, Writer
+from discovery.features.history.schema import Erasure, Erasures
 from discovery.features.history.store import HistoryStore, HistoryUnavailable
 from discovery.features.history.tables import FOREVER
 
@@ -49,6 +54,9 @@ class File:
     def put(self, key: str, value: bytes, flags: int = 0) -> None:
         action = r.MODIFIED if self.connection.execute("SELECT 1 FROM kv WHERE key = ?", [key]).fetchone() else r.CREATED
         self.writer.add_keys([r.KeyRow(state_index=1, action=action, key=key, value=value, flags=flags)], self.advance())
+
+    def read_bytes(self) -> bytes:
+        return b"".join(path.read_bytes() for path in self.path.parent.glob("history.db*"))
 
     def select(self, text: str) -> list[Any]:
         return self.connection.execute(f"SELECT {text}").fetchall()
@@ -144,14 +152,54 @@ def test_failed_write_leaves_neither_rows_nor_position(file: File) -> None:
     assert file.writer.read_position(CATALOG_TABLES) == position
 
 
-def test_values_of_a_removed_prefix_expire(file: File) -> None:
+def test_values_of_a_removed_prefix_are_removed_at_once(file: File) -> None:
     file.start(kv_prefixes=("a/", "b/"))
     file.put("a/1", b"1")
     file.put("b/1", b"1")
     file.start(kv_prefixes=("b/",))
     assert file.select("DISTINCT reason, tables FROM gaps") == [("kv_prefixes_changed", "kv")]
-    file.writer.expire(file.now + 31 * DAY)
     assert file.select("key FROM kv") == [("b/1",)]
+
+
+async def test_erased_values_leave_the_file_and_its_log(tmp_path: Path) -> None:
+    """The removal of some rows makes SQLite move the others between pages."""
+    store, rng = HistoryStore(tmp_path / "history.db"), random.Random(1)
+    file = File(tmp_path / "history.db", await store.run(lambda connection: connection))
+    for index, name in enumerate(rng.choices(["secret", "public", "public"], k=4000), 1):
+        row = r.KeyRow(time=index, state_index=index, action=r.FOUND, key=f"{name}/{index % 50}")
+        tables.insert(file.connection, r.KV, [replace(row, value=name.upper().encode() * rng.randint(1, 100))])
+    file.connection.executemany("DELETE FROM kv WHERE id = ?", [(each,) for each in rng.sample(range(4000), 2400)])
+    queries = ("* FROM kv WHERE key LIKE 'public%'", "complete_since, last_removed_id FROM totals")
+    before, old_id = list(map(file.select, queries)), store.id
+    file.writer.erase(Erasures("1", [Erasure("1", "secret/", is_prefix=True)]))
+    overwrite_removed(store, file.connection)
+    assert not re.search(b"SECRET|secret/[0-9]", file.read_bytes())
+    assert list(map(file.select, queries)) == before
+    assert file.select("count(*), sum(bytes) FROM kv") == file.select("rows, bytes FROM totals WHERE name = 'kv'")
+    assert store.id != old_id
+    await store.close()
+
+
+@pytest.mark.parametrize("part", ["", "a/"])
+def test_erased_values_do_not_return_from_the_feed(file: File, part: str) -> None:
+    def read(value: bytes) -> list[Any]:
+        rows = [r.KeyRow(state_index=1, action=r.CREATED, key=key, value=value) for key in ("a/1", "a/10")]
+        file.writer.add_keys(rows, file.advance(), part)
+        return file.select(f"key FROM kv WHERE value = x'{value.hex()}'")
+
+    wanted = Erasures("1", [Erasure("1", "a/1", is_prefix=False)])
+    file.start(kv_prefixes=("a/",))
+    file.writer.erase(wanted)
+    file.writer.pass_erasures("other/")
+    file.start(kv_prefixes=("a/",))
+    assert read(b"old") == [("a/10",)]
+    file.writer.pass_erasures(part)
+    assert read(b"new") == [("a/1",), ("a/10",)]
+    file.writer.erase(wanted)
+    assert read(b"new") == [("a/1",), ("a/10",)]
+    # With other prefixes, the recorder reads the feed from its beginning.
+    file.start(kv_prefixes=("a/", "b/"))
+    assert read(b"older") == [("a/10",)]
 
 
 def test_gaps_of_a_busy_key_displace_no_others(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +254,7 @@ async def test_damage_that_sqlite_does_not_notice_stops_the_history(file: File, 
     metrics.gauge = lambda metric: Mock(set=lambda _: has_stopped.set()) if metric is STOPPED else Mock()
     monkeypatch.setattr(recorder, "report_failure", Mock())
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(recorder.Recorder(store, Mock(), History(retention=1), metrics).run())
+        task = group.create_task(recorder.Recorder(store, Mock(), History(retention=1), metrics, Mock()).run())
         await has_stopped.wait()
         task.cancel()
     assert store.open_gap is not None

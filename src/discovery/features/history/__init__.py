@@ -9,7 +9,9 @@ from . import records, schema
 
 _KEY_FEEDS: Final = (records.HISTORY_KEY_CHANGES, records.SERVER_KEY_CHANGES)
 _KEY_LISTS: Final = (records.HISTORY_KEY_VALUES, records.SERVER_KEY_VALUES)
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ)
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ, *schema.ERASURE_METHODS)
+_COMMANDS: Final = (schema.ErasureChange,)
+_SECTIONS: Final = ("history_erasures", "history_recorders")
 
 STOPPED: Final = Metric("history.stopped", "gauge", "1 while the history cannot record", initial=0)
 SIZE_BYTES: Final = Metric("history.size_bytes", "gauge", "Size of the history")
@@ -25,11 +27,13 @@ FEATURE: Final = Feature(
         "kv history": "Shows the earlier values of a key",
         "kv rollback": "Restores an earlier value of a key",
     },
+    commands=_COMMANDS,
+    sections={140: (_SECTIONS[0], schema.Erasure), 141: (_SECTIONS[1], schema.KeyRecorder)},
     methods=_METHODS,
     key_reads=(
         *(KeyRead(method, records.get_part, records.merge_key_changes, is_feed=True) for method in _KEY_FEEDS),
         *(KeyRead(method, records.get_page_start) for method in _KEY_LISTS),
     ),
-    capabilities=(Capability("history", methods=_METHODS, disposable=True),),
+    capabilities=(Capability("history", commands=_COMMANDS, methods=_METHODS, sections=_SECTIONS, disposable=True),),
     metrics=(STOPPED, SIZE_BYTES, GAPS),
 )

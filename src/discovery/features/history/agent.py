@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,6 +16,7 @@ from .http import OwnHistory
 from .reading.reader import HistoryReader
 from .recording.recorder import Recorder
 from .recording.source import ServerSource
+from .schema import HISTORY_ERASURES, SERVER_ERASURES, Erasures, ErasuresRequest
 from .store import FILE_NAME, HistoryStore
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
@@ -26,7 +28,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
     server = agent.server
     source = _Servers(agent) if server is None else ServerSource(server)
-    agent.start_task(Recorder(store, source, options.history, agent.metrics).run)
+    agent.start_task(Recorder(store, source, options.history, agent.metrics, partial(_report, agent)).run)
     await _offer(agent, HistoryReader(store, options))
     try:
         yield
@@ -39,6 +41,13 @@ async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
     agent.http.api.share(OwnHistory).reader = reader
     if agent.server is not None:
         (await agent.server.load_feature("history")).reader = reader
+
+
+async def _report(agent: AgentContext, request: ErasuresRequest) -> Erasures:
+    request = replace(request, node=agent.options.node_name, datacenter=agent.options.datacenter)
+    if agent.server is not None:
+        return await agent.server.dispatcher.call(SERVER_ERASURES, request)
+    return await agent.delegate.call(HISTORY_ERASURES, replace(request, token=agent.tokens.history_token))
 
 
 class _Servers:

@@ -114,6 +114,36 @@ async def list_health(context: RequestContext) -> Reply:
     return await _list_rows(context, schema.HEALTH)
 
 
+@documented(
+    "Orders all agents to erase the recorded values of a key or a prefix.",
+    params=(*COMMON, "key", "recurse", "forget"),
+    reply=schema.ErasureStatus,
+)
+async def erase(context: RequestContext) -> Reply:
+    return await _call_erase(context, is_check=False)
+
+
+@documented(
+    "Shows which agents have not executed an erasure yet.", params=(*COMMON, "key", "recurse"), reply=schema.ErasureStatus
+)
+async def read_erasure(context: RequestContext) -> Reply:
+    return await _call_erase(context, is_check=True)
+
+
+async def _call_erase(context: RequestContext, *, is_check: bool) -> Reply:
+    params = context.params
+    if "key" not in params:
+        raise InvalidRequest("Missing parameter key: name a key, or a prefix together with recurse")
+    request = schema.EraseRequest(
+        key=params.get("key"),
+        is_prefix="recurse" in params,
+        forgotten=params.get_all("forget"),
+        is_check=is_check,
+        **context.request_fields(),
+    )
+    return context.json_reply(await context.call(schema.HISTORY_ERASE, request))
+
+
 async def _list_rows(context: RequestContext, table: str) -> Reply:
     request = _parse_request(context, table)
     agent, reader = context.api.agent, context.api.share(OwnHistory).reader
@@ -230,6 +260,7 @@ ROUTES: Final = without_namespaces(
     Route("/v1/history/catalog", {"GET": list_catalog}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/health", {"GET": list_health}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/kv", {"GET": list_keys}, server_decides, originals=("/v1/kv/",)),
+    Route("/v1/history/erasure", {"GET": read_erasure, "PUT": erase}, server_decides, originals=("/v1/kv/",)),
     # Gaps show only when the agent had no contact to the servers. They must stay open if only some of the others are blocked.
     Route("/v1/history/gaps", {"GET": list_gaps}, server_decides, originals=("/v1/status/leader",)),
 )

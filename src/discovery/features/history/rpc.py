@@ -2,6 +2,7 @@
 
 from discovery.server.context import GroupContext, ServerContext
 
+from . import erasures
 from .reading import endpoint
 from .recording import source
 
@@ -9,6 +10,7 @@ from .recording import source
 def install(server: ServerContext) -> endpoint.HistoryEndpoint:
     source.install_catalog_read(server)
     install_key_reads(server)
+    erasures.install(server)
     return endpoint.install(server)
 
 

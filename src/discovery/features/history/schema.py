@@ -1,11 +1,13 @@
-"""Request and reply with which an agent reads the history of a server. Consul does not have them."""
+"""Requests with which an agent reads the history of a server, and the replicated erasures. Consul does not have them."""
 
 from typing import Final
 
+import msgspec
+
 from discovery.model.methods import Method
-from discovery.model.naming import always
+from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import Request
+from discovery.model.requests import QueryOptions, Request
 
 GAPS: Final = "gaps"
 HEALTH: Final = "health"
@@ -134,3 +136,77 @@ class HistoryGap(Record, frozen=True):
 
 
 HISTORY_READ: Final = Method("History.Read", HistoryRequest, HistoryReply)
+
+
+# --- Erasure --------------------------------------------------------------------------------------------------------
+
+
+class Erasure(msgspec.Struct, frozen=True):
+    """Order to remove the recorded values of a key, or of the keys under a prefix. Each history executes each `id` once."""
+
+    id: str
+    key: str
+    is_prefix: bool
+
+    def covers(self, key: str) -> bool:
+        return key.startswith(self.key) if self.is_prefix else key == self.key
+
+    def overlaps(self, prefixes: tuple[str, ...]) -> bool:
+        return self.key.startswith(prefixes) or any(map(self.covers, prefixes))
+
+
+class KeyRecorder(msgspec.Struct, frozen=True):
+    """Agent whose history may have values of keys under `prefixes`. `digest` identifies the erasures that it has executed."""
+
+    node: str
+    prefixes: tuple[str, ...]
+    digest: str
+
+
+class ErasureChange(msgspec.Struct, array_like=True, tag=140, frozen=True):
+    """Change of the recorders and the erasures. `erasure` replaces an earlier one of the same keys."""
+
+    removed: list[KeyRecorder]
+    added: KeyRecorder | None = None
+    erasure: Erasure | None = None
+
+
+class EraseRequest(Request, frozen=True, kw_only=True):
+    """Request to erase values. `forgotten` are agents whose history no longer exists. `is_check`: change nothing."""
+
+    key: str = ""
+    is_prefix: bool = False
+    forgotten: list[str] = always(new_list)
+    is_check: bool = False
+
+
+class ErasureStatus(Record, frozen=True):
+    """Agents that record the keys of an erasure. Those in `pending` may still have the values, and show them."""
+
+    erased: list[str] = always(new_list)
+    pending: list[str] = always(new_list)
+
+
+class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
+    """Report of a recorder, which waits up to `max_query_time` until its erasures no longer have `digest`.
+
+    The report replaces the earlier ones of `node`, except those for the prefixes in `kept`. The server sets that field.
+    """
+
+    node: str = ""
+    prefixes: tuple[str, ...] = ()
+    digest: str = ""
+    kept: list[tuple[str, ...]] = always(new_list)
+
+
+class Erasures(Record, frozen=True):
+    """All erasures that concern a recorder. The list is empty if `digest` is that of the request."""
+
+    digest: str = ""
+    erasures: list[Erasure] = always(new_list)
+
+
+HISTORY_ERASE: Final = Method("History.Erase", EraseRequest, ErasureStatus, write=True)
+HISTORY_ERASURES: Final = Method("History.Erasures", ErasuresRequest, Erasures)
+SERVER_ERASURES: Final = Method("History.ServerErasures", ErasuresRequest, Erasures, servers_only=True)
+ERASURE_METHODS: Final = (HISTORY_ERASE, HISTORY_ERASURES, SERVER_ERASURES)

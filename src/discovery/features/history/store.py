@@ -31,9 +31,12 @@ class HistoryStore:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.id = ""
-        """Random secret that identifies the file. Empty until it has been opened."""
+        """Random secret that identifies the file, and changes with each erasure. Empty until it has been opened."""
         self.open_gap: Gap | None = None
         """Interruption that has not ended yet. Its `end_time` is that of the last attempt to continue."""
+        self.may_show_keys = asyncio.Event()
+        """The recorder clears it while the file may have values that must be erased."""
+        self.may_show_keys.set()
         self._connection: sqlite3.Connection | None = None
         self._lock = threading.Lock()
 
@@ -85,7 +88,7 @@ class HistoryStore:
         # A power failure may undo the last transactions, but each has its rows and its position.
         connection.executescript(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY;"
-            f"PRAGMA journal_size_limit = {_LOG_BYTES};"
+            f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA secure_delete = ON;"
         )
         if version == 0:
             connection.executescript(tables.build_script())

@@ -43,6 +43,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "explain": _flag("Return the rules that decided."),
     "filter": _parameter(_TEXT, "Expression in Consul's filter language that the returned items must match."),
     "flags": _parameter(_UINT64, "Number to store with the key."),
+    "forget": _parameter(_TEXT_LIST, "Node whose history no longer exists, so that no erasure waits for it."),
     "format": _parameter({"type": "string", "enum": ["json", "prometheus", "text"]}, "Format of the response."),
     "global": _flag("Include all datacenters."),
     "hash": _parameter(_TEXT, "Hash of the service definition that the client knows. The request waits until it changes."),

@@ -177,3 +177,27 @@ def test_incomplete_history_needs_an_explicit_version(agent: Agent, monkeypatch:
     assert result.code == 1
     assert f"-index={first}," in result.err
     assert agent.get(key) == b"3"
+
+
+def test_erasure_asks_and_leaves_only_the_present_value(agent: Agent) -> None:
+    index = write(agent, "config/leak", b"leaked")
+    for key, value in (("leak", b"rotated"), ("leaky", b"1"), ("leaky", b"2")):
+        write(agent, f"config/{key}", value)
+    for answer in ("", "no\n"):
+        assert run(agent, "history", "erase", "config/leak", stdin=answer).code == 1
+    assert run(agent, "history", "erase", "-check", "config/leak").code == 1
+    assert "leaked" in run(agent, "kv", "history", "config/leak").out
+    result = run(agent, "history", "erase", "config/leak", stdin="yes\n")
+    assert (result.code, 'of the key "config/leak" on: n1' in result.out) == (0, True)
+    rows = until(lambda: agent.http("GET", "/v1/history/kv?key=config/leak")["Rows"], "the present value")
+    assert [(row["Action"], base64.b64decode(row["Value"])) for row in rows] == [("found", b"rotated")]
+    for flags in ((), (f"-index={index}",)):
+        assert run(agent, "kv", "rollback", "-yes", *flags, "config/leak").code == 1
+    write(agent, "config/leak", b"later")
+    for key, value in (("config/leak", b"rotated"), ("config/leaky", b"1")):
+        assert (run(agent, "kv", "rollback", "-yes", key).code, agent.get(key)) == (0, value)
+
+
+@pytest.mark.parametrize("query", ["recurse", "recurse&prefix=a", "key=", "key=/a", "key=a&forget=unknown"])
+def test_unclear_erasure_gets_status_400(agent: Agent, query: str) -> None:
+    assert agent.status_of("PUT", f"/v1/history/erasure?{query}")[0] == 400

@@ -131,13 +131,21 @@ def test_history_survives_an_outage_but_not_a_refusal(database: Database) -> Non
     outage = StatusError(500, b"No known Consul servers")
     first, partial = build_page("a", (1, "x", "created")), build_page("b", (2, "x", "modified"), More=True)
     client = cast(Client, ScriptedClient(first, partial, outage, StatusError(403, b"ACL not found"), outage))
-    copy = HistoryCopy(database.connect(), "kv_history")
+    copy = HistoryCopy(database.connect(), "catalog_history")
     copy.refresh(client)
     assert copy.refresh(client) is not None
-    assert select(database.connect(), "SELECT index FROM kv_history") == [1]
+    assert select(database.connect(), "SELECT index FROM catalog_history") == [1]
     with pytest.raises(StatusError, match="403"):
         copy.refresh(client)
     copy.invalidate()
+    with pytest.raises(StatusError, match="500"):
+        copy.refresh(client)
+
+
+def test_values_that_may_be_erased_do_not_survive_an_outage(database: Database) -> None:
+    client = cast(Client, ScriptedClient(build_page("a", (1, "x", "created")), StatusError(500, b"No known Consul servers")))
+    copy = HistoryCopy(database.connect(), "kv_history")
+    copy.refresh(client)
     with pytest.raises(StatusError, match="500"):
         copy.refresh(client)
 

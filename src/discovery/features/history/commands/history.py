@@ -8,6 +8,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.values import require_arguments
 
+from .erase import ERASE
 from .reader import LIST_FLAGS, Reader, Row
 from .timeline import count_needed_rows, merge, print_timeline, shorten, with_type
 
@@ -63,6 +64,7 @@ HISTORY: Final = Group(
             lambda args: _show_changes(args, {}, {}),
             LIST_FLAGS,
         ),
+        "erase": ERASE,
         "node": Action(
             "history node [options] NAME", "Shows the changes of a node, its services and its checks", _show_node, LIST_FLAGS
         ),

@@ -8,7 +8,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 
 from .reader import LIST_FLAGS, Reader, Row
-from .timeline import count_needed_rows, note, print_timeline, shorten, with_type
+from .timeline import count_needed_rows, print_timeline, shorten, with_type
 from .versions import Content, describe_unrecorded, parse_key
 
 
@@ -17,9 +17,7 @@ def _show_key(args: Arguments) -> None:
     versions = with_type("key", reader.read("kv", {"key": key}, count_needed_rows(args)))
     newest = list(islice(versions, 1))
     if not reader.is_key_recorded:
-        if not newest:
-            raise CommandError(describe_unrecorded(reader))
-        note(describe_unrecorded(reader))
+        raise CommandError(describe_unrecorded(reader))
     print_timeline(args, reader, chain(newest, versions), ("Index", "Action", "Flags", "Value"), _format_version, is_one_key=True)
 
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
 from discovery.features.history.recording.writer import find_recorded_index
-from discovery.features.history.records import CATALOG, CHECKS, SECOND, TABLES
+from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
-from discovery.features.history.store import HistoryStore
+from discovery.features.history.store import HistoryStore, HistoryUnavailable
 from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches, runtime
 
@@ -31,6 +31,8 @@ MAX_PAGE_BYTES: Final = 2 << 20
 """Size of the stored rows at which a page ends."""
 MAX_PAGE_SECONDS: Final = 1.0
 """Time after which the search for visible rows ends. The next page continues it."""
+_ERASURE_SECONDS: Final = 3.0
+"""Time for which a read of values waits until the recorder has executed all erasures."""
 
 
 class Cursors:
@@ -78,6 +80,8 @@ class HistoryReader:
         visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
         if request.table == HEALTH:
             return await self._read_health(request, visibility)
+        if request.table == KV and not request.omits_values:
+            await self._wait_for_erasures()
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
         selection = Selection(request, self._store.open_gap)
@@ -105,6 +109,16 @@ class HistoryReader:
             stopped_seconds=self._measure_stopped_seconds(),
             recorded_index=recorded_index,
         )
+
+    async def _wait_for_erasures(self) -> None:
+        try:
+            async with asyncio.timeout(_ERASURE_SECONDS):
+                await self._store.may_show_keys.wait()
+        except TimeoutError:
+            raise HistoryUnavailable(
+                "the history of this agent shows values only after it has asked the leader for erasures and executed them; "
+                "try again, or see its log"
+            ) from None
 
     async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:
         periods = await self._run(partial(health.find_periods, request=request)) if visibility.sees_selection() else []

@@ -153,13 +153,15 @@ class Followers:
             job = partial(self._writer.add_keys, reply.rows, stored, part, reply.earlier)
             await self._submit(job, _count_bytes(reply.rows))
             yield reply.excluded, stored.position
-            if reply.loss or (is_resuming and not reply.has_more):
+            if has_caught_up := bool(reply.loss or (is_resuming and not reply.has_more)):
                 is_resuming = False
                 await self._compare_keys(prefixes, is_part=bool(part))
             position = progress.position
             if reply.loss:
                 await self._submit(partial(self._writer.add_keys, [], Progress(position, progress.now), part), 0)
                 yield reply.excluded, position
+            if has_caught_up:
+                await self._submit(partial(self._writer.pass_erasures, part), 0)
 
     async def _compare_keys(self, prefixes: list[str], *, is_part: bool) -> None:
         for prefix in prefixes:

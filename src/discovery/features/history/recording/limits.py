@@ -18,12 +18,12 @@ _SPARE_BYTES: Final = 1 << 20
 _MAX_REMOVED_ROWS: Final = 2000
 
 
-def check_free_space(directory: Path) -> None:
-    """Raise `OSError` if the history must not use more of the disk."""
+def check_free_space(directory: Path, new_bytes: int = 0) -> None:
+    """Raise `OSError` if the history must not use more of the disk, or not `new_bytes` more."""
     free, total = measure_space(directory)
-    required = SpaceReserve().compute_bytes(total)
-    if free < required * _RESERVE_FACTOR:
-        raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required * _RESERVE_FACTOR}")
+    required = SpaceReserve().compute_bytes(total) * _RESERVE_FACTOR + new_bytes
+    if free < required:
+        raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required}")
 
 
 class Limits:

@@ -4,7 +4,7 @@ import asyncio
 import errno
 import logging
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -13,11 +13,14 @@ from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
+from discovery.features.history.schema import Erasures, ErasuresRequest
 from discovery.features.history.store import HistoryStore
+from discovery.model.capabilities import is_unavailable
 from discovery.model.errors import DiscoveryError, NewerFormat
 from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
 
+from .erasure import overwrite_removed
 from .followers import Followers, Source, read_clock
 from .limits import check_free_space
 from .writer import CATALOG_TABLES, KEY_TABLES, Position, Writer
@@ -26,6 +29,7 @@ _log = logging.getLogger(__name__)
 
 _RETRY_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 _EXPIRY_SECONDS: Final = 60.0
+_ERASURE_WAIT_NS: Final = 10 * 10**9
 _MAX_WAITING_BYTES: Final = 8 << 20
 _JOB_BYTES: Final = 8 << 10
 _ADVICE: Final = {
@@ -39,12 +43,17 @@ _ADVICE: Final = {
 }
 """Log message by the reason of an interruption."""
 
+Report = Callable[[ErasuresRequest], Awaitable[Erasures]]
+"""Function that adds the name of the agent to a report, and sends it to the leader."""
+
 
 class Recorder:
     """Recorder of one agent."""
 
-    def __init__(self, store: HistoryStore, source: Source, options: History, metrics: Metrics) -> None:
+    def __init__(self, store: HistoryStore, source: Source, options: History, metrics: Metrics, report: Report) -> None:
         self._store = store
+        self._report = report
+        store.may_show_keys.clear()
         self._source = source
         self._options = options
         self._metrics = metrics
@@ -66,23 +75,83 @@ class Recorder:
                 # SQLite returns damaged values unchecked, so a damaged file can cause any exception.
                 report_failure("history cannot be recorded", errors.exceptions[0])
                 self._report_failure(errors.exceptions[0])
+            else:
+                continue
             await self._store.close()
             await asyncio.sleep(_RETRY_SECONDS[min(self._failures, len(_RETRY_SECONDS)) - 1])
 
     async def _record(self) -> None:
+        """Record until there is a new erasure. The next run executes it before it reads any change."""
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
-        if catalog is not None:
+        await self._store.run(partial(self._erase, writer, writer.executed))
+        if not await self._store.run(lambda connection: connection.execute("SELECT 1 FROM kv LIMIT 1").fetchone()):
+            self._store.may_show_keys.set()
+        if catalog is not None or self._options.kv_prefixes:
             await followers.wait_until_current()
+        await self._execute_erasures(writer, followers)
         await followers.check_keys()
         async with asyncio.TaskGroup() as group:
-            group.create_task(followers.follow_catalog(catalog))
-            group.create_task(followers.follow_keys(keys, parts))
-            group.create_task(self._write(writer))
-            await followers.confirm_periodically()
+            tasks = [
+                group.create_task(followers.follow_catalog(catalog)),
+                group.create_task(followers.follow_keys(keys, parts)),
+                group.create_task(self._write(writer)),
+                group.create_task(followers.confirm_periodically()),
+            ]
+            await self._wait_for_erasure(writer.executed.digest)
+            self._store.may_show_keys.clear()
+            for task in tasks:
+                task.cancel()
+        await self._store.close()
+
+    async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
+        """Tell the leader that this agent records keys, execute the erasures that it has missed, and report that."""
+        while self._options.kv_prefixes and (wanted := await self._find_erasures(writer.executed.digest, wait_ns=1)):
+            if wanted.digest == writer.executed.digest:
+                break
+            self._store.may_show_keys.clear()
+            await self._store.run(partial(self._erase, writer, wanted))
+            _log.info("history has executed all erasures", extra=fields(count=len(wanted.erasures)))
+        self._store.may_show_keys.set()
+        if writer.executed.erasures:
+            # A server that lags behind the leader would take the changes before an erasure for later ones.
+            await followers.wait_until_current()
+
+    async def _wait_for_erasure(self, digest: str) -> None:
+        """Return when the erasures differ from `digest`. The other tasks notice and report a loss of the servers."""
+        prefixes = self._options.kv_prefixes
+        while True:
+            try:
+                wanted = await self._find_erasures(digest, _ERASURE_WAIT_NS if prefixes else 1)
+            except DiscoveryError as error:
+                if is_refusal(error):
+                    raise
+                wanted = None
+            if wanted is None:
+                await asyncio.sleep(_RETRY_SECONDS[0])
+            elif not prefixes:
+                # The report has withdrawn that of an earlier run, and no erasure can concern this one.
+                await asyncio.Event().wait()
+            elif wanted.digest != digest:
+                return
+
+    async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
+        """Return None while an older server prevents erasures."""
+        try:
+            return await self._report(ErasuresRequest(prefixes=self._options.kv_prefixes, digest=digest, max_query_time=wait_ns))
+        except DiscoveryError as error:
+            if not is_unavailable(error):
+                raise
+            return None
+
+    def _erase(self, writer: Writer, wanted: Erasures, connection: sqlite3.Connection) -> None:
+        """Execute the new erasures, and finish earlier ones. Runs in a thread."""
+        writer.erase(wanted)
+        overwrite_removed(self._store, connection)
+        writer.limits.shrink_file()
 
     def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
         writer = Writer(connection, self._options)

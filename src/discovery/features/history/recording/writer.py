@@ -8,6 +8,7 @@ import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -16,8 +17,10 @@ from msgspec.structs import replace
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history import tables
+from discovery.features.history.schema import Erasure, Erasures
 from discovery.telemetry import fields
 
+from .erasure import remove_keys
 from .limits import Limits
 
 _log = logging.getLogger(__name__)
@@ -25,6 +28,9 @@ _log = logging.getLogger(__name__)
 CATALOG_TABLES: Final = (r.CHECKS, r.CATALOG)
 KEY_TABLES: Final = (r.KV,)
 _PART_POSITIONS: Final = "positions of parts"
+_ERASURES: Final = "erasures"
+_PASSED_ERASURES: Final = "passed erasures"
+"""For the main group and each part, the number of erasures whose values lie before its position."""
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_GAPS: Final = 5_000
@@ -60,6 +66,8 @@ class Writer:
         self._has_reported_limit = False
         last_time = "SELECT coalesce((SELECT time FROM {} ORDER BY id DESC LIMIT 1), 0)"
         self._last_times = {table: connection.execute(last_time.format(table)).fetchone()[0] for table in r.TABLES}
+        self.executed: Erasures = _read_meta(connection, _ERASURES, Erasures) or Erasures()
+        """All erasures that were executed, in their order, and the digest of the last list from the servers."""
 
     def read_position(self, names: Sequence[str]) -> Position | None:
         """Return how far these tables have been recorded, or None if they never have."""
@@ -92,11 +100,34 @@ class Writer:
             return
         position = self.read_position(KEY_TABLES) or Position(0, now)
         self._add_gap(_describe_key_gap(position, now, r.Reason.PREFIXES_CHANGED))
-        self._connection.execute("DELETE FROM meta WHERE name IN (?, ?)", [f"position of {r.KV}", _PART_POSITIONS])
-        # The values of other keys are no longer known, and must expire.
-        keys = self._connection.execute(f"SELECT key FROM kv WHERE ended = {tables.FOREVER}").fetchall()
-        others = [(now, key) for (key,) in keys if not key.startswith(prefixes)]
-        self._connection.executemany(f"UPDATE kv SET ended = ? WHERE key = ? AND ended = {tables.FOREVER}", others)
+        names = [f"position of {r.KV}", _PART_POSITIONS, _PASSED_ERASURES]
+        self._connection.execute("DELETE FROM meta WHERE name IN (?, ?, ?)", names)
+        if not all(prefix.startswith(prefixes) for prefix in before):
+            remove_keys(self._connection, lambda key: not key.startswith(prefixes))
+
+    # --- Erasures ---
+
+    def erase(self, wanted: Erasures) -> None:
+        """Remove the rows of the erasures that are new. Call it only while no keys are being read, and read them anew."""
+        known = set(self.executed.erasures)
+        new = [erasure for erasure in wanted.erasures if erasure not in known]
+        self.executed = Erasures(wanted.digest, [*self.executed.erasures, *new])
+        with self._transaction():
+            if new:
+                remove_keys(self._connection, partial(_is_covered, new))
+            self._write_meta(_ERASURES, self.executed)
+
+    def pass_erasures(self, part: str) -> None:
+        """Note that the position of `part` is that of a reply without `has_more`. Later changes follow all erasures."""
+        self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: len(self.executed.erasures)})
+
+    def _drop_erased(self, rows: Sequence[r.KeyRow], part: str) -> Sequence[r.KeyRow]:
+        """Drop the changes that may precede an erasure. Their index cannot tell that, because each Raft group has its own."""
+        ahead = self.executed.erasures and self.executed.erasures[self._read_passed_erasures().get(part, 0) :]
+        return [row for row in rows if not _is_covered(ahead, row.key)] if ahead else rows
+
+    def _read_passed_erasures(self) -> dict[str, int]:
+        return _read_meta(self._connection, _PASSED_ERASURES, dict[str, int]) or {}
 
     # --- Catalog ---
 
@@ -127,6 +158,7 @@ class Writer:
 
         `part` is the prefix to which `progress` applies, if it is not that of the main group. `earlier` is that of `KeyChanges`.
         """
+        rows = self._drop_erased(rows, part)
         newest = {row.key: row for chunk in _divide(rows) for row in tables.select_newest_keys(self._connection, chunk)}
         (has_all_keys,) = self._connection.execute("SELECT last_removed_id = 0 FROM totals WHERE name = ?", [r.KV]).fetchone()
         versions, has_skipped = [], False
@@ -161,6 +193,7 @@ class Writer:
         if position := positions.pop(part, None):
             with self._transaction():
                 self._write_meta(_PART_POSITIONS, positions)
+                self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: 0})
                 self._store_gap(_describe_key_gap(position, now, r.Reason.KEYS_MOVED))
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
@@ -292,6 +325,10 @@ def _link(row: r.KeyRow, previous: r.KeyRow | None) -> r.KeyRow:
     if previous is None or previous.action == r.DELETED:
         return replace(row, previous_index=0)
     return replace(row, previous_index=previous.state_index, action=r.DELETED if row.action == r.DELETED else r.MODIFIED)
+
+
+def _is_covered(erasures: Iterable[Erasure], key: str) -> bool:
+    return any(erasure.covers(key) for erasure in erasures)
 
 
 def _describe_key_gap(start: Position, now: int, reason: r.Reason) -> r.Gap:

@@ -155,11 +155,10 @@ export default function KeyVersions({ name, entry, onRollBack }) {
     const setting = `history { retention = "30d", ${prefixes} }`;
     return html`<${Off} text="To see earlier values, enable the history on a server:" setting=${setting} />`;
   }
-  const notRecorded =
-    page?.Recorded === false &&
-    html`
-    <${Off} text="The history does not record this key. Add its prefix on ${page.Node}:" setting=${`history { ${prefixes} }`} />`;
-  if (notRecorded && page.isEmpty) return notRecorded;
+  if (page?.Recorded === false) {
+    const setting = `history { ${prefixes} }`;
+    return html`<${Off} text="The history does not record this key. Add its prefix on ${page.Node}:" setting=${setting} />`;
+  }
   if (!page && !query.error) return null;
   const hasPages = page?.More || params.has("cursor") || params.has("until");
   function rollBack(version) {
@@ -173,7 +172,6 @@ export default function KeyVersions({ name, entry, onRollBack }) {
         ${hasPages && html`<${TimeInput} until=${params.get("until") ?? ""} />`}
       </header>
       <div class="scroll">
-        ${notRecorded}
         <${ErrorNotice} query=${query} />
         ${page && html`<${Versions} ...${{ page, entry, params }} onRollBack=${rollBack} />`}
       </div>

@@ -60,6 +60,7 @@ CLUSTER_INTERNAL: Final = frozenset(
     {
         "key_tombstones", "tree_tombstones", "autopilot", "restore", "scope", "origin", "replication_source",
         "range_table", "range_group", "range_changed_keys", "range_loaded_rows", "range_move_sessions",
+        "history_erasures", "history_recorders",
     }
 )  # fmt: skip
 """Sections about our servers and their bookkeeping. Consul's servers have their own."""

@@ -65,7 +65,8 @@ class HistoryCopy:
                     stopped_seconds = self._read(client)
                 except RequestError as error:
                     is_outage = not isinstance(error, StatusError) or error.status in _OUTAGES
-                    if not is_outage or not self._cursor or self._invalid.is_set():
+                    # Values of keys may have been erased since they were copied.
+                    if not is_outage or not self._cursor or self._invalid.is_set() or self._name == "kv_history":
                         raise
                     return time.monotonic() - self._complete_time
                 if not self._invalid.is_set():

@@ -1,0 +1,76 @@
+"""`history erase`: removes the recorded values of keys from the histories of all agents."""
+
+import sys
+import time
+from typing import Final
+
+from discovery.cli.action import Action
+from discovery.cli.client import Params, create_client, error_context
+from discovery.cli.endpoint import SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, escape_unprintable, is_json, print_result
+from discovery.model.duration import Duration
+
+from .versions import parse_key
+
+_PATH: Final = "/v1/history/erasure"
+_POLL_SECONDS: Final = 0.2
+_PRESENT_VALUES: Final = "The present value of a key remains, and is recorded again. Replace or delete a secret first."
+
+
+def _erase(args: Arguments) -> None:
+    is_prefix, is_check = args.flag("recurse"), args.flag("check")
+    key = "" if is_prefix and list(args.positional) == ["/"] else parse_key(args)
+    subject = escape_unprintable(f'all keys that begin with "{key}"' if is_prefix else f'the key "{key}"') if key else "ALL keys"
+    if is_check and args.texts("forget"):
+        raise CommandError("Error! -check changes nothing, so it cannot be used with -forget")
+    if not (is_check or args.flag("yes")):
+        _confirm(args, subject)
+    client = create_client(args)
+    params: Params = {"key": key or True, "recurse": is_prefix}
+    with error_context("Error checking the erasure" if is_check else "Error erasing the values"):
+        response = client.get(_PATH, params) if is_check else client.put(_PATH, None, {**params, "forget": args.texts("forget")})
+        status = response.json()
+    deadline = time.monotonic() + args.duration("wait") / 1e9
+    while status["Pending"] and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+        with error_context("Error! The erasure is stored, but its result is not known. Run the command with -check. Cause"):
+            status = client.get(_PATH, params).json()
+    if status["Pending"]:
+        raise CommandError(
+            f"Error! These agents may still have the values, and show them: {escape_unprintable(', '.join(status['Pending']))}\n"
+            "Each erases them when its history reaches the servers. Start it or read its log, and run the command with -check.\n"
+            "If its files history.db* no longer exist, run the command with -forget=NODE."
+        )
+    names = escape_unprintable(", ".join(status["Erased"]))
+    text = f"Success! Erased the recorded values of {subject} on: {names}\n{_PRESENT_VALUES}"
+    print_result(args, text if names else f"No agent of this datacenter records {subject}.", status)
+
+
+def _confirm(args: Arguments, subject: str) -> None:
+    if is_json(args):
+        raise CommandError("Error! -format=json allows no confirmation, so -yes is required")
+    print(f"This erases the recorded values of {subject} on all agents of the datacenter, and cannot be undone.")
+    print(f'{_PRESENT_VALUES}\nType "yes" to erase them: ', end="", flush=True)
+    if not (answer := sys.stdin.readline()):
+        raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was erased.")
+    if answer.strip() != "yes":
+        raise CommandError("Nothing was erased")
+
+
+ERASE: Final = Action(
+    "history erase [options] KEY",
+    "Erases the recorded values of a key or a prefix on all agents",
+    _erase,
+    (
+        *SERVER_FLAGS,
+        FORMAT,
+        Flag("recurse", FlagType.BOOL, 'Whether KEY is a prefix. "/" stands for all keys.'),
+        Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
+        Flag("wait", FlagType.DURATION, "Time to wait until all agents have erased the values.", default=Duration.parse("30s")),
+        Flag("check", FlagType.BOOL, "Whether to only wait for an earlier erasure of the same key or prefix."),
+        Flag("forget", FlagType.LIST, "Agent whose history no longer exists. May be repeated.", metavar="node"),
+    ),
+    "Fails and names the agents that have not erased the values in time. These erase them later by themselves.",
+)

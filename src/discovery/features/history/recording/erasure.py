@@ -1,0 +1,71 @@
+"""Removal of the values of keys from the history's file. All functions block, and raise `sqlite3.Error`.
+
+It has two steps: `remove_keys` removes the rows, and `overwrite_removed` their bytes. A mark in the file connects them.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from discovery.features.history.records import KV
+from discovery.features.history.store import HistoryStore
+
+from .limits import check_free_space
+
+_MARK: Final = "has removed values"
+_SPACE_FACTOR: Final = 2
+"""Multiple of the size of the remaining rows by which the file and its log may grow for a moment."""
+_MOVED_ROWS: Final = 64
+_MAX_PAGES: Final = 2**30
+
+
+def remove_keys(connection: sqlite3.Connection, is_removed: Callable[[str], bool]) -> None:
+    """Remove all rows of some keys, within a transaction of the caller."""
+    keys = [row for row in connection.execute("SELECT DISTINCT key FROM kv").fetchall() if is_removed(row[0])]
+    with _preserving_start(connection):
+        connection.executemany("DELETE FROM kv WHERE key = ?", keys)
+    # The mark is needed without such rows too, because expired ones may have left their bytes.
+    connection.execute("INSERT OR REPLACE INTO meta VALUES (?, 1)", [_MARK])
+
+
+def overwrite_removed(store: HistoryStore, connection: sqlite3.Connection) -> None:
+    """Finish `remove_keys`, if it was called. Raises `OSError` if the disk lacks the space. Apply the limits afterwards.
+
+    Even with `secure_delete`, a page may retain the bytes of a row that SQLite has moved to another page. So all pages of the
+    table are freed, which fills them with zeros. `VACUUM` would do that too, but with a copy of the whole file in memory.
+    """
+    if not connection.execute("SELECT 1 FROM meta WHERE name = ?", [_MARK]).fetchone():
+        return
+    if store.path is not None:
+        (size,) = connection.execute("SELECT bytes FROM totals WHERE name = ?", [KV]).fetchone()
+        check_free_space(store.path.parent, _SPACE_FACTOR * size)
+    connection.execute(f"PRAGMA max_page_count = {_MAX_PAGES}")
+    connection.execute("BEGIN IMMEDIATE")
+    with connection, _preserving_start(connection):
+        connection.execute("CREATE TABLE remaining AS SELECT * FROM kv LIMIT 0")
+        _move_rows(connection, KV, "remaining")
+        _move_rows(connection, "remaining", KV)
+        connection.execute("DROP TABLE remaining")
+        # Cursors depend on the id, so a client that holds a copy of the rows gets `Reset`.
+        connection.execute("UPDATE meta SET value = lower(hex(randomblob(16))) WHERE name = 'id'")
+    (store.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()
+    is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    if is_busy:
+        raise sqlite3.OperationalError("erased values remain in the log, because another program reads the file")
+    connection.execute("DELETE FROM meta WHERE name = ?", [_MARK])
+
+
+def _move_rows(connection: sqlite3.Connection, source: str, target: str) -> None:
+    """Move all rows in their order. Each statement takes only a few, because it holds the pages that it changes in memory."""
+    first = f"FROM {source} ORDER BY rowid LIMIT {_MOVED_ROWS}"
+    while connection.execute(f"INSERT INTO {target} SELECT * {first}").rowcount:
+        connection.execute(f"DELETE FROM {source} WHERE rowid IN (SELECT rowid {first})")
+
+
+@contextmanager
+def _preserving_start(connection: sqlite3.Connection) -> Iterator[None]:
+    """Keep the trigger from recording that the history of all keys now begins later."""
+    start = connection.execute("SELECT complete_since, last_removed_id FROM totals WHERE name = ?", [KV]).fetchone()
+    yield
+    connection.execute("UPDATE totals SET complete_since = ?, last_removed_id = ? WHERE name = ?", [*start, KV])

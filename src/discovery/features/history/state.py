@@ -1,0 +1,67 @@
+"""Erasures of recorded values, and the agents that have to execute them."""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, Self
+
+from discovery.model.identifiers import fold
+from discovery.model.query import Topic
+from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.tables import Table
+
+from .schema import Erasure, ErasureChange, KeyRecorder
+
+ERASURES: Final[Topic] = ("history-erasures",)
+
+
+class State(FeatureState):
+    """Erasures never expire, because an agent may return at any time. Older servers skip both tables, so `Topics` is not used."""
+
+    def __init__(self, core: CoreTables) -> None:
+        super().__init__(core)
+        self.erasures: Table[tuple[str, bool], Erasure] = Table(core.changes)
+        self.recorders: Table[tuple[str, ...], KeyRecorder] = Table(core.changes)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {ErasureChange: self._apply}
+
+    def sections(self) -> Mapping[str, Section]:
+        return {
+            "history_erasures": table_section(self.erasures, _identify_erasure),
+            "history_recorders": table_section(self.recorders, _identify_recorder),
+        }
+
+    def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
+        """Retain both tables, because a restore does not change the files of the histories."""
+        self.erasures.load(replaced.erasures.rows)
+        self.recorders.load(replaced.recorders.rows)
+        return iter(())
+
+    def _apply(self, change: ErasureChange) -> None:
+        for recorder in change.removed:
+            self.recorders.remove(_identify_recorder(recorder))
+        if change.added is not None:
+            self.recorders.put(_identify_recorder(change.added), change.added)
+        if change.erasure is not None:
+            self.erasures.put(_identify_erasure(change.erasure), change.erasure)
+            self.changes.topics.append(ERASURES)
+
+    def list_erasures(self, prefixes: tuple[str, ...]) -> list[Erasure]:
+        return [erasure for erasure in self.erasures.rows.values() if erasure.overlaps(prefixes)]
+
+    def list_recorders(self, node: str) -> list[KeyRecorder]:
+        return [recorder for recorder in self.recorders.rows.values() if fold(recorder.node) == fold(node)]
+
+
+def compute_digest(erasures: Iterable[Erasure]) -> str:
+    """Return a text that identifies a set of erasures. It is empty for none."""
+    ids = " ".join(sorted(erasure.id for erasure in erasures))
+    return ids and hashlib.sha256(ids.encode()).hexdigest()
+
+
+def _identify_erasure(erasure: Erasure) -> tuple[str, bool]:
+    return erasure.key, erasure.is_prefix
+
+
+def _identify_recorder(recorder: KeyRecorder) -> tuple[str, ...]:
+    return fold(recorder.node), *recorder.prefixes
