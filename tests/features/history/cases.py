@@ -13,7 +13,7 @@ ACCESS_CASES: Final = (
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1"), ("operator:write", "key:write:k/1")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/", is_prefix=True), ("operator:write", "key:write:k/*")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
-    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, prefixes=("k/",)), ("key:read:k/*",)),
+    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)), ("key:read:k/*",)),
 )
 COMMAND_TAGS: Final = (("ErasureChange", 140),)
 

@@ -74,7 +74,7 @@ class _Endpoints:
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members()):
-            raise InvalidRequest("the leader does not know this agent as a member of the cluster yet")
+            raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
 
     async def _wait(self, seconds: float) -> None:
         has_changed = asyncio.Event()
