@@ -169,7 +169,7 @@ async def test_erased_values_leave_the_file_and_its_log(tmp_path: Path) -> None:
         row = r.KeyRow(time=index, state_index=index, action=r.FOUND, key=f"{name}/{index % 50}")
         tables.insert(file.connection, r.KV, [replace(row, value=name.upper().encode() * rng.randint(1, 100))])
     file.connection.executemany("DELETE FROM kv WHERE id = ?", [(each,) for each in rng.sample(range(4000), 2400)])
-    queries = ("* FROM kv WHERE key LIKE 'public%'", "complete_since, last_removed_id FROM totals")
+    queries = ("* FROM kv WHERE key LIKE 'public%'", "complete_since FROM totals")
     before, old_id = list(map(file.select, queries)), store.id
     file.writer.erase(Erasures("1", [Erasure("1", "secret/", is_prefix=True)]))
     overwrite_removed(store, file.connection)

@@ -66,6 +66,6 @@ def _move_rows(connection: sqlite3.Connection, source: str, target: str) -> None
 @contextmanager
 def _preserving_start(connection: sqlite3.Connection) -> Iterator[None]:
     """Keep the trigger from recording that the history of all keys now begins later."""
-    start = connection.execute("SELECT complete_since, last_removed_id FROM totals WHERE name = ?", [KV]).fetchone()
+    (start,) = connection.execute("SELECT complete_since FROM totals WHERE name = ?", [KV]).fetchone()
     yield
-    connection.execute("UPDATE totals SET complete_since = ?, last_removed_id = ? WHERE name = ?", [*start, KV])
+    connection.execute("UPDATE totals SET complete_since = ? WHERE name = ?", [start, KV])
