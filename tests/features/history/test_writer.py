@@ -193,6 +193,9 @@ def test_erased_values_do_not_return_from_the_feed(file: File, part: str) -> Non
     file.writer.pass_erasures("other/")
     file.start(kv_prefixes=("a/",))
     assert read(b"old") == [("a/10",)]
+    page = r.KeyValues(rows=[r.KeyRow(state_index=1, action=r.FOUND, key=key, value=b"old") for key in ("a/1", "a/10")])
+    file.writer.compare_keys(r.KeyValuesRequest(prefix="a/", is_part=bool(part)), page, file.now)
+    assert file.select("key FROM kv") == [("a/10",)]
     file.writer.pass_erasures(part)
     assert read(b"new") == [("a/1",), ("a/10",)]
     file.writer.erase(wanted)

@@ -137,10 +137,11 @@ class Followers:
         It makes no pauses, because the servers have only the last value of each key.
         """
         is_resuming, prefixes = True, [part] if part else self._prefixes
+        is_before_erasures = bool(self._writer.executed.erasures)
         while prefixes:
             request = r.KeyChangesRequest(
                 min_query_index=position.index if position else 0,
-                max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
+                max_query_time=_NO_WAIT if is_resuming or is_before_erasures else self._wait_ns,
                 prefixes=prefixes,
                 is_part=bool(part),
             )
@@ -153,15 +154,17 @@ class Followers:
             job = partial(self._writer.add_keys, reply.rows, stored, part, reply.earlier)
             await self._submit(job, _count_bytes(reply.rows))
             yield reply.excluded, stored.position
-            if has_caught_up := bool(reply.loss or (is_resuming and not reply.has_more)):
+            if is_before_erasures and not (reply.loss or reply.has_more):
+                # Only this reply is certain to have reached the present. The comparison then finds the erased keys again.
+                is_before_erasures, is_resuming = False, True
+                await self._submit(partial(self._writer.pass_erasures, part), 0)
+            if reply.loss or (is_resuming and not reply.has_more):
                 is_resuming = False
                 await self._compare_keys(prefixes, is_part=bool(part))
             position = progress.position
             if reply.loss:
                 await self._submit(partial(self._writer.add_keys, [], Progress(position, progress.now), part), 0)
                 yield reply.excluded, position
-            if has_caught_up:
-                await self._submit(partial(self._writer.pass_erasures, part), 0)
 
     async def _compare_keys(self, prefixes: list[str], *, is_part: bool) -> None:
         for prefix in prefixes:

@@ -118,11 +118,11 @@ class Writer:
             self._write_meta(_ERASURES, self.executed)
 
     def pass_erasures(self, part: str) -> None:
-        """Note that the position of `part` is that of a reply without `has_more`. Later changes follow all erasures."""
+        """Note that the position of `part` is that of a reply that has reached the present. Later changes follow all erasures."""
         self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: len(self.executed.erasures)})
 
     def _drop_erased(self, rows: Sequence[r.KeyRow], part: str) -> Sequence[r.KeyRow]:
-        """Drop the changes that may precede an erasure. Their index cannot tell that, because each Raft group has its own."""
+        """Drop the rows that may precede an erasure. Their index cannot tell that, because each Raft group has its own."""
         ahead = self.executed.erasures and self.executed.erasures[self._read_passed_erasures().get(part, 0) :]
         return [row for row in rows if not _is_covered(ahead, row.key)] if ahead else rows
 
@@ -203,7 +203,7 @@ class Writer:
         end = page.next_key.encode() or prefix.encode() + b"\xff"
         differences = self._compare(r.KV, page.rows, page.index, "key >= ? AND key < CAST(? AS TEXT)", start, end)
         served = [row for row in differences if isinstance(row, r.KeyRow) and not row.key.startswith(tuple(page.excluded))]
-        self._add_differences(r.KV, served, now)
+        self._add_differences(r.KV, self._drop_erased(served, prefix if request.is_part else ""), now)
 
     # --- All tables ---
 
