@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
+from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
 from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
@@ -70,6 +71,7 @@ class HistoryReader:
         self._store = store
         self._node = options.node_name
         self._kv_prefixes = options.history.kv_prefixes
+        self._max_bytes = options.history.max_bytes
         self._needs_list = options.acl.enable_key_list_policy
         self._lock = asyncio.Lock()
 
@@ -88,7 +90,7 @@ class HistoryReader:
         # This comes first, so that the rows are at least as new as the index.
         recorded_index = await self._run(partial(find_recorded_index, key=request.key)) if request.key else None
         ids, start = await self._run(lambda connection: (selection.find_ids(connection), find_start(connection, request.table)))
-        cursors = Cursors(self._store.id, request.table, self._node)
+        cursors = Cursors(await self._find_cursor_secret(request), request.table, self._node)
         position = cursors.decode(request.cursor)
         is_foreign = bool(request.cursor) and position is None
         if is_foreign and not request.is_ascending:
@@ -119,6 +121,12 @@ class HistoryReader:
                 "the history of this agent shows values only after it has asked the leader for erasures and executed them; "
                 "try again, or see its log"
             ) from None
+
+    async def _find_cursor_secret(self, request: HistoryRequest) -> str:
+        """Return the id of the file. For a copy of the keys it changes, so that the versions of a busy key cannot fill that."""
+        is_copy = request.table == KV and request.is_ascending
+        generation = await self._run(read_displaced_bytes) // self._max_bytes if is_copy else 0
+        return f"{self._store.id}{generation or ''}"
 
     async def _read_health(self, request: HistoryRequest, visibility: Visibility) -> HistoryReply:
         periods = await self._run(partial(health.find_periods, request=request)) if visibility.sees_selection() else []
