@@ -199,7 +199,7 @@ def test_erased_values_do_not_return_from_the_feed(file: File, part: str) -> Non
     file.writer.pass_erasures(part)
     assert read(b"new") == [("a/1",), ("a/10",)]
     file.writer.erase(wanted)
-    assert read(b"new") == [("a/1",), ("a/10",)]
+    assert file.select("value FROM kv WHERE key = 'a/1'") == [(b"new",)]
     # With other prefixes, the recorder reads the feed from its beginning.
     file.start(kv_prefixes=("a/", "b/"))
     assert read(b"older") == [("a/10",)]
