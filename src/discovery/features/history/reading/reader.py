@@ -18,7 +18,7 @@ from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
 from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
-from discovery.features.history.store import HistoryStore
+from discovery.features.history.store import HistoryStore, HistoryUnavailable
 from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches, runtime
 
@@ -32,6 +32,8 @@ MAX_PAGE_BYTES: Final = 2 << 20
 """Size of the stored rows at which a page ends."""
 MAX_PAGE_SECONDS: Final = 1.0
 """Time after which the search for visible rows ends. The next page continues it."""
+_ERASURE_SECONDS: Final = 3.0
+"""Time for which a read of values waits until the recorder has executed all erasures."""
 
 
 class Cursors:
@@ -80,6 +82,8 @@ class HistoryReader:
         visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
         if request.table == HEALTH:
             return await self._read_health(request, visibility)
+        if request.table == KV and not request.omits_values:
+            await self._wait_for_erasures()
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
         selection = Selection(request, self._store.open_gap)
@@ -107,6 +111,16 @@ class HistoryReader:
             stopped_seconds=self._measure_stopped_seconds(),
             recorded_index=recorded_index,
         )
+
+    async def _wait_for_erasures(self) -> None:
+        try:
+            async with asyncio.timeout(_ERASURE_SECONDS):
+                await self._store.may_show_keys.wait()
+        except TimeoutError:
+            raise HistoryUnavailable(
+                "the history of this agent shows values only after it has asked the leader for erasures and executed them; "
+                "try again, or see its log"
+            ) from None
 
     async def _find_cursor_secret(self, request: HistoryRequest) -> str:
         """Return the id of the file. For a copy of the keys it changes, so that the versions of a busy key cannot fill that."""

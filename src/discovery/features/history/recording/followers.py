@@ -141,10 +141,11 @@ class Followers:
     ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
         """Record the keys of the main group or of `part`, and yield each reply and the position that is reached."""
         is_resuming, prefixes = True, [part] if part else self._prefixes
+        is_before_erasures = bool(self._writer.executed.erasures)
         while prefixes:
             request = r.KeyChangesRequest(
                 min_query_index=position.index if position else 0,
-                max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
+                max_query_time=_NO_WAIT if is_resuming or is_before_erasures else self._wait_ns,
                 prefixes=prefixes,
                 is_part=bool(part),
                 start_time=start_time if position is None else FOREVER if position.loss else 0,
@@ -160,6 +161,10 @@ class Followers:
             if position:
                 await self._add_keys(reply.rows, replace(progress, position=position), part)
             yield reply, position
+            if is_before_erasures and not (reply.loss or reply.has_more):
+                # Only this reply is certain to have reached the present. The comparison then finds the erased keys again.
+                is_before_erasures, is_resuming = False, True
+                await self._submit(partial(self._writer.pass_erasures, part), 0)
             if reply.loss or (is_resuming and not reply.has_more):
                 is_resuming = False
                 async for page_request, page in self._list_keys(prefixes, reached.index, is_part=bool(part)):

@@ -21,12 +21,12 @@ _BUSY_SHARE: Final = 0.01
 """Part of all rows or bytes of keys above which a key loses its versions before the others do."""
 
 
-def check_free_space(directory: Path) -> None:
-    """Raise `OSError` if the history must not use more of the disk."""
+def check_free_space(directory: Path, new_bytes: int = 0) -> None:
+    """Raise `OSError` if the history must not use more of the disk, or not `new_bytes` more."""
     free, total = measure_space(directory)
-    required = SpaceReserve().compute_bytes(total)
-    if free < required * _RESERVE_FACTOR:
-        raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required * _RESERVE_FACTOR}")
+    required = SpaceReserve().compute_bytes(total) * _RESERVE_FACTOR + new_bytes
+    if free < required:
+        raise OSError(errno.ENOSPC, f"the disk has {free} bytes left, expected at least {required}")
 
 
 def read_displaced_bytes(connection: sqlite3.Connection) -> int:
