@@ -43,6 +43,11 @@ SHOW transaction_read_only
 RESET ALL
 SHOW transaction_read_only
 SHOW TRANSACTION ISOLATION LEVEL
+BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY
+SHOW transaction_isolation
+COMMIT
+START TRANSACTION ISOLATION LEVEL REPEATABLE READ
+COMMIT
 SET TIME ZONE 'UTC'
 SHOW timezone
 SET DateStyle TO ISO
@@ -83,7 +88,8 @@ SHOW search_path
 
 
 def test_session_commands_have_the_same_outcomes_as_in_postgresql(sql_agent: SqlAgent, postgres: str) -> None:
-    with sql_agent.connect() as ours, psycopg.connect(postgres, autocommit=True) as reference:
+    level = r"-c default_transaction_isolation=repeatable\ read"
+    with sql_agent.connect() as ours, psycopg.connect(postgres, autocommit=True, options=level) as reference:
         for text in SCRIPT.strip().splitlines():
             assert observe(ours, text) == observe(reference, text), text
 
@@ -98,7 +104,7 @@ def test_unsupported_commands_and_settings_are_refused(sql_agent: SqlAgent) -> N
             "SET standard_conforming_strings = off",
             "SET extra_float_digits = 0",
             "SET ROLE other",
-            "SET default_transaction_isolation = 'repeatable read'",
+            "SET default_transaction_isolation = 'serializable'",
             "CREATE TABLE t (a int)",
             "COPY kv TO STDOUT",
             "NOTIFY checks",

@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psycopg
@@ -216,6 +217,48 @@ def test_locked_key_keeps_its_session(session: Session, sql_agent: SqlAgent, key
     assert run(session, "UPDATE kv SET value = 'new' WHERE key = $1 RETURNING session", key).rows[0][0] == holder
     assert (sql_agent.http("GET", f"/v1/kv/{key}")[0]["Session"], sql_agent.get(key)) == (holder, b"new")
     sql_agent.http("PUT", f"/v1/session/destroy/{holder}")
+
+
+@pytest.mark.parametrize(("is_released", "change"), [(False, "flags = flags"), (False, "value = 'x'"), (True, "flags = flags")])
+def test_write_keeps_the_lock_index(session: Session, sql_agent: SqlAgent, key: str, is_released: bool, change: str) -> None:
+    holder = sql_agent.http("PUT", "/v1/session/create", {"NodeChecks": [], "LockDelay": "1ms"})["ID"]
+    assert sql_agent.http("PUT", f"/v1/kv/{key}?acquire={holder}", b"old")
+    assert not is_released or sql_agent.http("PUT", f"/v1/kv/{key}?release={holder}", b"old")
+    update = f"UPDATE kv SET {change} WHERE key = '{key}' RETURNING lock_index"
+    assert run(session, update).rows[0][0] == sql_agent.http("GET", f"/v1/kv/{key}")[0]["LockIndex"] == 1
+    run(session, "BEGIN")
+    run(session, update)
+    sql_agent.http("PUT", f"/v1/session/destroy/{holder}")
+    if is_released:
+        sql_agent.put(key, b"theirs")
+    assert find_state(session, "COMMIT") == "40001"
+
+
+def test_one_statement_deletes_as_many_keys_as_one_creates(session: Session, sql_agent: SqlAgent, key: str) -> None:
+    run(session, f"INSERT INTO kv (key) SELECT '{key}/' || n FROM generate_series(1, 128) n")
+    sql_agent.put(key, b"")
+    assert find_state(session, f"DELETE FROM kv WHERE key LIKE '{key}%'") == "54000"
+    assert find_state(session, f"DELETE FROM kv WHERE key LIKE '{key}/%'") == "DELETE 128"
+    unrelated = [{"KV": {"Verb": "check-index", "Key": key}}, {"KV": {"Verb": "delete", "Key": f"{key}/1"}}]
+    assert sql_agent.exchange("PUT", "/v1/txn", unrelated * 65)[0] == 413
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "UPDATE kv SET value = value::int + 1 WHERE key = '~/1' RETURNING value",
+        "DELETE FROM kv WHERE key LIKE '~/%' AND key = (SELECT min(key) FROM kv WHERE key LIKE '~/%') RETURNING key",
+    ],
+    ids=["counter", "queue"],
+)
+def test_single_statements_of_one_port_do_not_fail_each_other(sql_agent: SqlAgent, key: str, statement: str) -> None:
+    def write(_: int) -> list[object]:
+        with sql_agent.connect() as connection:
+            return [connection.execute(statement.replace("~", key).encode()).fetchone() for _ in range(3)]
+
+    sql_agent.query(f"INSERT INTO kv SELECT '{key}/' || n, '0' FROM generate_series(1, 24) n RETURNING key")
+    with ThreadPoolExecutor(8) as threads:
+        assert len({row for rows in threads.map(write, range(8)) for row in rows}) == 24
 
 
 @pytest.mark.parametrize(("conflicts", "outcome", "value"), [(5, "UPDATE 1", b"5+"), (6, "40001", b"6")])

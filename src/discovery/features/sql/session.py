@@ -26,6 +26,7 @@ from .statements.keys import Conflict
 from .statements.lexer import split_statements
 from .statements.settings import Settings, is_transaction_mode, spell_name
 from .statements.transaction import Transaction
+from .statements.turns import Turns
 from .statements.writes import WRITES, Write
 from .tables import Instances
 from .types import Column, SqlType
@@ -43,10 +44,19 @@ class _Savepoint(NamedTuple):
     restorers: Sequence[Callable[[], None]]
 
 
+class Shared(NamedTuple):
+    """What a session shares with the others of its process."""
+
+    keys: Turns
+    """Keys that a session is committing, or for which it repeats a statement."""
+
+
 class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
-    def __init__(self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "") -> None:
+    def __init__(
+        self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "", shared: Shared | None = None
+    ) -> None:
         """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
 
         Queries see only the keys with `kv_prefix`.
@@ -62,6 +72,7 @@ class Session:
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
+        self._shared = shared or Shared(Turns())
         self._settings = Settings(timeout_seconds)
         self._channels = Channels(self._notify)
         self._executor: Executor | None = None
@@ -125,7 +136,8 @@ class Session:
         """Commit, unless `BEGIN` has opened a transaction. The call needs no `begin_implicit` before it."""
         was_implicit, self._is_implicit = self._is_implicit, False
         if was_implicit and self.status == IDLE:
-            self._commit()
+            with self._run_statement():
+                self._commit()
 
     def fail(self) -> None:
         """Abort the transaction after an error. The methods of the session do so themselves."""
@@ -191,22 +203,32 @@ class Session:
             self._executor.interrupt()
 
     def _execute_alone(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
+        """Execute and commit. After a conflict, other sessions of this process cannot commit the same keys until it is done."""
         repeats = 0
-        while True:
-            started = time.monotonic()
-            result = self._execute_once(prepared, parameters)
-            try:
-                if self.status == IDLE:
+        held: frozenset[str] = frozenset()
+        with contextlib.ExitStack() as turn:
+            while True:
+                started = time.monotonic()
+                result = self._execute_once(prepared, parameters)
+                if self.status != IDLE:
+                    return result
+                if not (was_held := self._transaction.written_keys <= held):
+                    turn.close()
+                    held = self._transaction.written_keys
+                    turn.enter_context(self._shared.keys.take(held, self._interruption.check))
+                try:
                     self._interruption.check()
-                    self._commit()
-            except Conflict:
-                if repeats == MAX_REPEATS:
-                    raise
-            else:
-                return result
-            repeats += 1
-            # Clients conflict again unless their attempts are further apart than one of them takes.
-            time.sleep(random.uniform(0, min((time.monotonic() - started) * 3**repeats, _MAX_PAUSE_SECONDS)))
+                    self._commit(held)
+                except Conflict:
+                    if was_held and repeats == MAX_REPEATS:
+                        raise
+                else:
+                    return result
+                # A repeat that chose other keys may have lost to this process again. Only the statement timeout limits those.
+                repeats += was_held or not repeats
+                if was_held:
+                    # Clients conflict again unless their attempts are further apart than one of them takes.
+                    time.sleep(random.uniform(0, min((time.monotonic() - started) * 3**repeats, _MAX_PAUSE_SECONDS)))
 
     def _execute_once(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
         statement = prepared.statement
@@ -324,10 +346,11 @@ class Session:
             restore()
         self.status = IN_TRANSACTION
 
-    def _commit(self) -> None:
-        """Store the changes. The transaction also ends if that fails."""
+    def _commit(self, held: frozenset[str] = frozenset()) -> None:
+        """Store the changes. The transaction also ends if that fails. The caller holds either all written keys or none."""
         try:
-            self._transaction.commit()
+            with self._shared.keys.take(self._transaction.written_keys - held, self._interruption.check):
+                self._transaction.commit()
             self._settings.commit()
             self._channels.commit()
         finally:

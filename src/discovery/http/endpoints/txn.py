@@ -1,5 +1,6 @@
 """`/v1/txn`: transactions."""
 
+from itertools import pairwise
 from typing import ClassVar, Final
 
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
@@ -94,7 +95,7 @@ async def apply(context: RequestContext) -> Reply:
     options = context.api.options
     limit = max(options.limits.txn_max_req_len, options.limits.kv_max_value_size)
     decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
-    if len(decoded) > MAX_OPERATIONS:
+    if len(decoded) > 2 * MAX_OPERATIONS or _count(decoded) > MAX_OPERATIONS:
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
     operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
@@ -106,6 +107,14 @@ async def apply(context: RequestContext) -> Reply:
         body = TxnResponse(results=await _convert_results(reply), errors=reply.errors or None)
         return await context.long_json_reply(body, status=409 if reply.errors else 200)
     return await _read(context, operations)
+
+
+def _count(operations: list[Operation]) -> int:
+    """Count a `check-index` and the following write of its key as one operation, like the `cas` that they amount to."""
+    pairs = ((first.kv, second.kv) for first, second in pairwise(operations) if first.kv and second.kv)
+    return len(operations) - sum(
+        check.verb == "check-index" and write.verb in ("delete", "lock") and check.key == write.key for check, write in pairs
+    )
 
 
 def _require_addressable(context: RequestContext, operation: TxnOp) -> None:

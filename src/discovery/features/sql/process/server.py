@@ -28,7 +28,8 @@ from discovery.transport.tls_handshake import HandshakeRefused
 from ..control import Changed, Connections, Executed, LoginResult, Revoked, Settings, ToProcess
 from ..errors import SqlError, State
 from ..protocol.messages import AUTHENTICATION_OK, BackendKey, CancelRequest, Startup
-from ..session import Session
+from ..session import Session, Shared
+from ..statements.turns import Turns
 from ..tables import Instances
 from .connection import serve_session
 from .handshake import ClientSocket
@@ -91,6 +92,7 @@ class Server:
         # The rest is for the libraries, for results, and for the tables of other tokens.
         self._instances = Instances(settings.max_memory_bytes // 2)
         self._tokens = Tokens(channel, self._instances)
+        self._keys = Turns()
         self._logins = ClientQuota(MAX_LOGINS)
         self._connections: dict[int, _Connection] = {}
         self._numbers = (number % 0x7FFFFFFF + 1 for number in itertools.count())
@@ -221,7 +223,7 @@ class Server:
         endpoint = Endpoint(
             "localhost", 80, authority="agent", token=login.token, connect=partial(private_http.connect, self._http, host)
         )
-        session = Session(self._instances, Client(endpoint), timeout_seconds=settings.statement_timeout_seconds)
+        session = Session(self._instances, Client(endpoint), settings.statement_timeout_seconds, shared=Shared(self._keys))
         session.start(login.startup.parameters)
 
         def report(seconds: float) -> None:

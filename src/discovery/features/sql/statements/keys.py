@@ -96,17 +96,31 @@ def _decode(pair: dict[str, Any]) -> Entry:
     )
 
 
+def is_only_checked(old: Entry | None, new: Entry | None) -> bool:
+    """Return whether a write is left out, because its only effect would be to reset the lock index of a released key."""
+    if old is None or new is None or old.session or not old.lock_index:
+        return False
+    return (old.data, old.flags) == (new.data, new.flags)
+
+
 def write_changes(client: Client, changes: Mapping[str, Entry | None], old: Mapping[str, Entry]) -> None:
     """Store all changes or none. None deletes a key. Raises `Conflict` if a key differs from `old`, and other `SqlError`s."""
     operations: list[dict[str, Any]] = []
     for key, entry in changes.items():
         index = old[key].modify_index if key in old else 0
-        if entry is not None:
-            value = base64.b64encode(entry.data).decode()
-            operations.append({"Verb": "cas", "Key": key, "Index": index, "Value": value, "Flags": entry.flags})
+        check = {"Verb": "check-index", "Key": key, "Index": index}
+        if is_only_checked(old.get(key), entry):
+            operations.append(check)
+        elif entry is not None:
+            write = {"Key": key, "Value": base64.b64encode(entry.data).decode(), "Flags": entry.flags}
+            if entry.session:
+                # `cas` would reset the lock index, which the holder may use for fencing.
+                operations += [check, {"Verb": "lock", "Session": entry.session, **write}]
+            else:
+                operations.append({"Verb": "cas", "Index": index, **write})
         elif index:
             # `delete-cas` succeeds for a missing key, so two clients could both take one row with `DELETE … RETURNING`.
-            operations += [{"Verb": "check-index", "Key": key, "Index": index}, {"Verb": "delete", "Key": key}]
+            operations += [check, {"Verb": "delete", "Key": key}]
         else:
             operations.append({"Verb": "check-not-exists", "Key": key})
     try:

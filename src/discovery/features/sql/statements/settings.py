@@ -56,11 +56,12 @@ def _convert_search_path(text: str) -> str | None:
 
 
 _convert_boolean: Final = _choose({"on": _ON, "off": _OFF})
-_convert_isolation: Final = _choose({level: level for level in ("read committed", "read uncommitted")})
+# The standard allows a stricter level than the requested one.
+_convert_isolation: Final = _choose({"repeatable read": "repeatable read|read (un)?committed"})
 _convert_level: Final = _choose(
     {level: level for level in ("debug5", "debug4", "debug3", "debug2", "debug1", "debug", "log", "notice", "warning", "error")}
 )
-_ISOLATION_HINT: Final = "Use READ COMMITTED. No update is lost, but keys that a transaction has only read are not checked."
+_ISOLATION_HINT: Final = "Use REPEATABLE READ. No update is lost, but keys that a transaction has only read are not checked."
 _DURATION_HINT: Final = 'Give a duration, such as "5s".'
 _SETTINGS: Final = {
     setting.name.lower(): setting
@@ -75,7 +76,7 @@ _SETTINGS: Final = {
         _fix("DateStyle", "ISO, MDY", r"iso(\s*,\s*(mdy|us))?|mdy|us", is_reported=True),
         _Setting("default_table_access_method", "heap"),
         _Setting("default_transaction_deferrable", "off", _convert_boolean),
-        _Setting("default_transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
+        _Setting("default_transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("default_transaction_read_only", "off", _convert_boolean, is_reported=True),
         _Setting("extra_float_digits", "1", _choose({digit: digit for digit in "123"}), "Numbers are never rounded: use 1 to 3."),
         _fix("idle_in_transaction_session_timeout", "0", "0", "An idle transaction blocks no other client."),
@@ -96,7 +97,7 @@ _SETTINGS: Final = {
         _Setting("statement_timeout", "0", _convert_duration, _DURATION_HINT),
         _fix("TimeZone", "UTC", _UTC, "Convert times with AT TIME ZONE.", is_reported=True),
         _Setting("transaction_deferrable", "off", _convert_boolean),
-        _Setting("transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
+        _Setting("transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("transaction_read_only", "off", _convert_boolean),
     )
 }

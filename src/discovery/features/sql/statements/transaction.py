@@ -7,7 +7,7 @@ from discovery.cli.client import Client
 
 from ..errors import SqlError, State
 from .bounds import Bounds
-from .keys import SPLIT_HINT, Entry, read_keys, read_prefix, write_changes
+from .keys import SPLIT_HINT, Entry, is_only_checked, read_keys, read_prefix, write_changes
 
 MAX_BYTES: Final = 64 * 1024 * 1024
 MAX_CHANGES: Final = 128
@@ -30,6 +30,11 @@ class Transaction:
         self._changes: dict[str, Entry | None] = {}
         self._bytes = 0
 
+    @property
+    def written_keys(self) -> frozenset[str]:
+        """Keys for which the commit needs the permission to write."""
+        return frozenset(key for key, new in self._changes.items() if not is_only_checked(self._stored.get(key), new))
+
     def read(self, bounds: Bounds) -> list[Entry]:
         """Return the entries within the bounds, ordered by key. Raises `SqlError`."""
         for prefix in sorted(bounds.prefixes):
@@ -48,15 +53,16 @@ class Transaction:
         return self._changes[key] if key in self._changes else self._stored.get(key)
 
     def preview(self, entry: Entry) -> Entry:
-        """Return an entry as a write will store it. As after a PUT, the key stays locked, and its lock index becomes 0."""
+        """Return an entry as a write will store it. As after a PUT, the lock index of a key without a lock becomes 0."""
         old = self._stored.get(entry.key, Entry(entry.key))
-        return Entry(entry.key, entry.data, entry.flags, old.session, create_index=old.create_index)
+        lock_index = old.lock_index if old.session or is_only_checked(old, entry) else 0
+        return Entry(entry.key, entry.data, entry.flags, old.session, lock_index, old.create_index)
 
     def write(self, changes: Mapping[str, Entry | None]) -> None:
         """Change keys that have been read. None deletes a key. Raises `SqlError` above a limit."""
         self._count(filter(None, changes.values()))
         self._changes |= {key: entry and self.preview(entry) for key, entry in changes.items()}
-        check_change_count(len(self._changes) + sum(new is None and key in self._stored for key, new in self._changes.items()))
+        check_change_count(len(self._changes))
 
     def save(self) -> Callable[[], None]:
         """Return a function that undoes the later writes."""
@@ -104,7 +110,7 @@ class Transaction:
 def check_change_count(count: int) -> None:
     """Raise `SqlError` if a transaction cannot have so many changes."""
     if count > MAX_CHANGES:
-        message = f"a transaction can change at most {MAX_CHANGES} keys, and a deleted key counts twice"
+        message = f"a transaction can change at most {MAX_CHANGES} keys"
         raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, message, SPLIT_HINT)
 
 
