@@ -14,8 +14,16 @@ STARTUP = struct.pack("!ii", 8 + len(_PARAMETERS), 3 << 16) + _PARAMETERS
 
 
 def encode(kind: bytes, text: str) -> bytes:
-    body = text.encode() + b"\0"
+    return encode_body(kind, text.encode() + b"\0")
+
+
+def encode_body(kind: bytes, body: bytes) -> bytes:
     return kind + struct.pack("!i", 4 + len(body)) + body
+
+
+def encode_execute(portal: str, max_rows: int) -> bytes:
+    """Return `Execute` and `Sync`."""
+    return encode_body(b"E", portal.encode() + b"\0" + struct.pack("!i", max_rows)) + encode_body(b"S", b"")
 
 
 def find_state(messages: dict[bytes, bytes]) -> str:

@@ -8,7 +8,7 @@ import pytest
 from tests.cluster.agents import until
 
 from .agents import SqlAgent
-from .raw_client import GSS_REQUEST, SSL_REQUEST, STARTUP, RawClient, encode, find_state
+from .raw_client import GSS_REQUEST, SSL_REQUEST, STARTUP, RawClient, encode, encode_body, encode_execute, find_state
 
 
 def test_port_without_acls_asks_for_no_password(sql_agent: SqlAgent) -> None:
@@ -65,6 +65,27 @@ def test_token_loses_its_permissions_on_an_open_connection(secure_agent: SqlAgen
         else:
             secure_agent.http("PUT", f"/v1/acl/token/{token['AccessorID']}", {"Policies": []})
             until(lambda: client.exchange(query).get(b"C") == b"SELECT 0\0", "the rows to disappear")
+
+
+def test_token_loses_its_permissions_in_a_transaction_and_a_portal(secure_agent: SqlAgent) -> None:
+    secure_agent.put("withdrawn", b"value")
+    token = secure_agent.create_token('key "withdrawn" { policy = "read" } node "secure" { policy = "read" }')
+    key, nodes = encode(b"Q", "SELECT value FROM kv WHERE key = 'withdrawn'"), encode(b"Q", "SELECT name FROM nodes")
+    portal = encode_body(b"P", b"\0SELECT name FROM nodes, generate_series(1, 3)\0\0\0") + encode_body(b"B", b"p\0\0" + bytes(6))
+    with RawClient(secure_agent) as reader, RawClient(secure_agent) as suspended, RawClient(secure_agent) as other:
+        for client in (reader, suspended, other):
+            client.log_in(token["SecretID"])
+            client.exchange(encode(b"Q", "BEGIN; SAVEPOINT start"))
+        assert b"value" in reader.exchange(key)[b"D"]
+        assert b"secure" in suspended.exchange(portal + encode_execute("p", 1))[b"D"]
+        assert b"secure" in suspended.exchange(encode_execute("p", 1))[b"D"]
+        secure_agent.http("PUT", f"/v1/acl/token/{token['AccessorID']}", {"Policies": []})
+        until(lambda: other.exchange(nodes)[b"C"] == b"SELECT 0\0", "a transaction without keys to continue")
+        assert find_state(suspended.exchange(encode_execute("p", 1))) == find_state(reader.exchange(key)) == "40001"
+        reader.exchange(encode(b"Q", "ROLLBACK TO start"))
+        assert find_state(reader.exchange(key)) == "40001"
+        reader.exchange(encode(b"Q", "ROLLBACK"))
+        assert reader.exchange(key)[b"C"] == b"SELECT 0\0"
 
 
 def test_log_has_accessor_and_duration_but_no_text(secure_agent: SqlAgent) -> None:

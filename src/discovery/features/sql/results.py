@@ -1,6 +1,6 @@
 """What a session returns to the protocol and to the command."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from .types import Column, SqlType
@@ -23,3 +23,5 @@ class Result(NamedTuple):
     """PostgreSQL's command tag, such as `SELECT 3` or `INSERT 0 1`. Empty for an empty statement."""
     rows: Sequence[Row] = ()
     warnings: Sequence[str] = ()
+    require_permissions: Callable[[], None] = lambda: None
+    """Raises `SqlError` if the permissions have changed since the rows were read. Call it before a later request gets rows."""

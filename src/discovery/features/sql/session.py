@@ -8,6 +8,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
@@ -81,6 +82,8 @@ class Session:
         self._savepoints: list[_Savepoint] = []
         self._is_implicit = False
         self._has_queried = False
+        self._permissions_version = 0
+        """Version of the permissions with which the transaction has read its keys."""
         self._warnings: list[str] = []
 
     @property
@@ -238,6 +241,19 @@ class Session:
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True
+        if self._transaction.has_read:
+            self._require_permissions(self._permissions_version)
+        version = self._permissions_version = self._connect().instance.permissions_version
+        result = self._execute_in_engine(statement, prepared, parameters)
+        return result._replace(require_permissions=partial(self._require_permissions, version))
+
+    def _require_permissions(self, version: int) -> None:
+        """Refuse rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
+        if version != self._connect().instance.permissions_version:
+            message = "the permissions of the token have changed since this transaction or cursor read its rows"
+            raise SqlError(State.SERIALIZATION_FAILURE, message, "Roll back, and repeat the transaction.")
+
+    def _execute_in_engine(self, statement: Statement | Write, prepared: Prepared, parameters: Sequence[object]) -> Result:
         arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
         if isinstance(statement, Statement):
             rows = self._connect().run(statement, arguments._replace(is_only_query=not self._is_in_block()))

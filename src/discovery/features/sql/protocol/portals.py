@@ -42,6 +42,8 @@ class Portal:
 
     def send_rows(self, result: Result, max_rows: int) -> Iterator[bytes]:
         """Yield the next rows, all if `max_rows` is 0, and the message that ends them."""
+        if self.result is not None:
+            self.result.require_permissions()
         self.result = result
         if self.prepared.columns is None:
             yield messages.encode_command_complete(result.tag) if result.tag else messages.EMPTY_QUERY_RESPONSE

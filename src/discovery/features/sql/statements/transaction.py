@@ -31,6 +31,10 @@ class Transaction:
         self._bytes = 0
 
     @property
+    def has_read(self) -> bool:
+        return any(self._known)
+
+    @property
     def written_keys(self) -> frozenset[str]:
         """Keys for which the commit needs the permission to write."""
         return frozenset(key for key, new in self._changes.items() if not is_only_checked(self._stored.get(key), new))

@@ -35,6 +35,8 @@ class Instance:
     def __init__(self, client: Client, max_memory_bytes: int, *, follows: bool) -> None:
         self.database = Database(max_memory_bytes)
         self.last_use_time = time.monotonic()
+        self.permissions_version = 0
+        """Number that grows when the permissions of the token change."""
         self._client = client
         self._follows = follows
         # The agent may be configured to serve stale reads, which can be older than the start of the stream.
@@ -98,6 +100,8 @@ class Instance:
         self._catalog.invalidate()
         for history in self._histories.values():
             history.invalidate()
+        # In this order, a statement that has seen the new number gets no old rows.
+        self.permissions_version += 1
         self._listeners.notify((*CATALOG_KINDS, *KEY_KINDS), Batch(0, [], is_reset=True))
 
     def clear_if_unused_since(self, oldest_time: float) -> None:
