@@ -319,6 +319,8 @@ class Sql(Section, frozen=True, kw_only=True):
     max_memory: str = "1GiB"
     """Size with a unit (`sizes.parse_size`)."""
     max_connections: int = 100
+    idle_timeout: Seconds = 3600.0
+    idle_transaction_timeout: Seconds = 600.0
 
 
 class Ranges(Section, frozen=True, kw_only=True):

@@ -12,13 +12,14 @@ import psutil
 import psycopg
 import pytest
 
-from discovery.features.sql.process.server import MAX_LOGINS
+from discovery.features.sql.process.server import LOGIN_SECONDS, MAX_LOGINS, MAX_RUNNING_STATEMENTS
 from tests.cluster.agents import until
 from tests.ports import free_port
 from tests.transport.certificates import Authority
 
 from .agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
 from .raw_client import STARTUP, RawClient, encode, find_state
+from .sessions import observe
 
 MAX_MEMORY_MIB = 320
 ENDLESS = "SELECT count(*) FROM generate_series(1, 2000000000) a(i), generate_series(1, 100000) b(j) WHERE i + 0.5 = j * 2"
@@ -159,13 +160,64 @@ def test_connections_above_the_limit_are_refused(limited: SqlAgent) -> None:
         assert find_state(client.log_in(limited.token)) == "53300"
 
 
-def test_unfinished_logins_of_one_address_do_not_keep_others_out(limited: SqlAgent) -> None:
+def test_unfinished_logins_do_not_keep_others_out(limited: SqlAgent) -> None:
     assert can_connect(limited)
     with ExitStack() as clients:
-        *_, last = [clients.enter_context(RawClient(limited, source="127.9.8.6")) for _ in range(MAX_LOGINS // 2 + 1)]
-        assert last.exchange(b"") == {}
+        slow = clients.enter_context(RawClient(limited))
+        first, *_ = [clients.enter_context(RawClient(limited, source=f"127.9.8.{5 + n % 2}")) for n in range(MAX_LOGINS)]
         assert can_connect(limited)
+        first.socket.settimeout(LOGIN_SECONDS / 2)
+        assert first.exchange(b"") == {}
+        assert b"Z" in slow.log_in(limited.token)
     until(lambda: "too many unfinished logins" in limited.log(), "the warning")
+
+
+def test_operator_can_connect_and_see_who_holds_the_connections(limited: SqlAgent) -> None:
+    leaking, other = limited.create_token(""), limited.create_token("")
+    operator = limited.create_token('operator = "write"')
+    holders = "SELECT usename, client_addr, state, count(*) FROM pg_stat_activity GROUP BY 1, 2, 3 ORDER BY 4 DESC"
+    with configured(limited, "sql { max_connections = 6 }"), ExitStack() as clients:
+
+        def log_in(token: dict[str, str], source: str) -> str:
+            return find_state(clients.enter_context(RawClient(limited, source)).log_in(token["SecretID"]))
+
+        until(lambda: limited.query("SELECT count(*) FROM pg_stat_activity") == [(1,)], "the end of earlier connections")
+        assert [log_in(leaking, "127.9.8.4") for _ in range(4)] == ["", "", "", "53300"]
+        connection = clients.enter_context(limited.connect(other["SecretID"]))
+        assert [log_in(other, "127.0.0.1") for _ in range(2)] == ["", "53300"]
+        assert {row[0] for row in connection.execute(holders.encode())} == {other["AccessorID"]}
+        connection = clients.enter_context(limited.connect(operator["SecretID"]))
+        assert connection.execute(holders.encode()).fetchone() == (leaking["AccessorID"], "127.9.8.4", "idle", 3)
+        limited.http("PUT", f"/v1/acl/token/{operator['AccessorID']}", {"Policies": []})
+        until(lambda: len(connection.execute(holders.encode()).fetchall()) == 1, "the other tokens to disappear")
+
+
+def test_idle_connections_end_unless_they_listen(limited: SqlAgent) -> None:
+    timeouts = 'sql { idle_timeout = "1s" idle_transaction_timeout = "1s" }'
+    with configured(limited, timeouts), RawClient(limited) as listener, RawClient(limited) as idle, RawClient(limited) as opened:
+        for client, text in ((listener, 'LISTEN "kv:idle"'), (idle, "SET idle_session_timeout = 0"), (opened, "LISTEN nodes")):
+            client.log_in(limited.token)
+            assert find_state(client.exchange(encode(b"Q", text))) == ""
+        opened.exchange(encode(b"Q", "BEGIN; INSERT INTO kv VALUES ('idle', 'x')"))
+        assert [find_state(client.exchange(b"")) for client in (idle, opened)] == ["57P05", "25P03"]
+        assert find_state(listener.exchange(encode(b"Q", "SET idle_session_timeout = '1h'"))) == "22023"
+        assert limited.get("idle") is None
+
+
+def test_statements_above_the_limit_of_a_token_wait(limited: SqlAgent) -> None:
+    token = limited.create_token("")
+    with ExitStack() as clients:
+        waiting = clients.enter_context(limited.connect(token["SecretID"]))
+        waiting.execute("SET statement_timeout = '200ms'")
+        busy = [clients.enter_context(RawClient(limited)) for _ in range(MAX_RUNNING_STATEMENTS)]
+        for client in busy:
+            client.log_in(token["SecretID"])
+        for client in busy:
+            client.socket.sendall(encode(b"Q", ENDLESS))
+        # The parser would refuse this statement at once.
+        until(lambda: observe(waiting, "SELECT FROM FROM")[0] == "57014", "all turns to be taken")
+        assert limited.query("SELECT 1") == [(1,)]
+        limited.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")
 
 
 def test_slow_statement_blocks_no_other_and_needs_its_key_to_be_cancelled(limited: SqlAgent) -> None:

@@ -145,7 +145,7 @@ def test_query_on_the_catalog_equals_postgresql(sql_agent: SqlAgent, reference: 
         ("SELECT 'missing'::regclass", "42P01"),
         ("SELECT current_setting('missing')", "42704"),
         ("SELECT set_config('search_path', 'other', false)", "0A000"),
-        ("SELECT * FROM pg_stat_activity", "42P01"),
+        ("SELECT * FROM pg_stat_replication", "42P01"),
     ],
 )
 def test_unknown_system_object_gives_an_error(sql_agent: SqlAgent, statement: str, state: str) -> None:

@@ -71,6 +71,8 @@ class _ProcessLink:
             statement_timeout_seconds=limits.statement_timeout,
             max_memory_bytes=parse_size(limits.max_memory),
             max_connections=limits.max_connections,
+            idle_timeout_seconds=limits.idle_timeout,
+            idle_transaction_timeout_seconds=limits.idle_transaction_timeout,
         )
         agent.on_reload(self._update_settings)
         agent.certificates.on_change(self._update_settings)
@@ -83,6 +85,8 @@ class _ProcessLink:
             tls=self._agent.certificates.sql() or self._settings.tls,
             statement_timeout_seconds=limits.statement_timeout,
             max_connections=limits.max_connections,
+            idle_timeout_seconds=limits.idle_timeout,
+            idle_transaction_timeout_seconds=limits.idle_transaction_timeout,
         )
         if self._channel is not None:
             self._channel.send(self._settings)

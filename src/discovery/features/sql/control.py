@@ -19,6 +19,8 @@ class Settings(_Message, frozen=True, kw_only=True):
     statement_timeout_seconds: float
     max_memory_bytes: int
     max_connections: int
+    idle_timeout_seconds: float = 0
+    idle_transaction_timeout_seconds: float = 0
 
 
 class Login(_Message, frozen=True):
@@ -35,6 +37,7 @@ class LoginResult(_Message, frozen=True):
     """Empty: the token is valid."""
     is_unknown: bool = False
     """Whether the error is that no such token exists."""
+    is_operator: bool = False
 
 
 class Unwatch(_Message, frozen=True):
@@ -45,6 +48,7 @@ class Changed(_Message, frozen=True):
     """The permissions of a token have changed."""
 
     token: str
+    is_operator: bool
 
 
 class Revoked(_Message, frozen=True):

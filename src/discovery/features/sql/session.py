@@ -18,7 +18,7 @@ from .engine import Statement, parse_tree
 from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
 from .errors import SqlError, State
-from .results import Prepared, Result
+from .results import Prepared, Result, Row
 from .statements import commands
 from .statements.channels import Channels
 from .statements.executor import Arguments, Executor
@@ -50,16 +50,22 @@ class Shared(NamedTuple):
 
     keys: Turns
     """Keys that a session is committing, or for which it repeats a statement."""
+    statements: Turns
+    """Statements that use the engine, by `owner`."""
+    owner: str = ""
+    list_activity: Callable[[], Sequence[Row]] = list
+    """Returns the rows of `pg_stat_activity` that this session may see."""
 
 
 class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
     def __init__(
-        self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "", shared: Shared | None = None
+        self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "", shared: Shared | None = None, idle_seconds: tuple[float, float] = (0, 0),
     ) -> None:
         """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
 
+        `idle_seconds` are the same for the idle timeouts, outside and inside a transaction.
         Queries see only the keys with `kv_prefix`.
         """
         self.status = IDLE
@@ -73,8 +79,8 @@ class Session:
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
-        self._shared = shared or Shared(Turns())
-        self._settings = Settings(timeout_seconds)
+        self._shared = shared or Shared(Turns(), Turns())
+        self._settings = Settings(timeout_seconds, idle_seconds)
         self._channels = Channels(self._notify)
         self._executor: Executor | None = None
         self._interruption = Interruption(self._stop_engine)
@@ -90,6 +96,18 @@ class Session:
     def settings(self) -> dict[str, str]:
         """Settings whose changes the protocol reports."""
         return self._settings.list_reported()
+
+    @property
+    def is_in_block(self) -> bool:
+        """Whether a transaction is open, with or without `BEGIN`."""
+        return self._is_implicit or self.status != IDLE
+
+    @property
+    def idle_timeout_seconds(self) -> float:
+        """Time for which the client may now be silent, or 0 for no limit. A listener is silent by design."""
+        if self.is_in_block:
+            return self._settings.get_seconds("idle_in_transaction_session_timeout")
+        return 0 if self._channels.is_listening else self._settings.get_seconds("idle_session_timeout")
 
     def start(self, parameters: Mapping[str, str]) -> None:
         """Apply the parameters of a startup message."""
@@ -110,11 +128,12 @@ class Session:
                 return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
             if pg_catalog.is_type_lookup(statements[0]):
                 return pg_catalog.TYPE_LOOKUP
-            statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
-            if (kind := WRITES.get(type(statement.tree))) is not None:
-                write = kind(statement.tree, self._connect(), parameter_types)
-                return Prepared(write, write.parameter_types, write.columns)
-            return Prepared(statement, *self._connect().describe(statement, parameter_types))
+            with self._use_engine():
+                statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
+                if (kind := WRITES.get(type(statement.tree))) is not None:
+                    write = kind(statement.tree, self._connect(), parameter_types)
+                    return Prepared(write, write.parameter_types, write.columns)
+                return Prepared(statement, *self._connect().describe(statement, parameter_types))
 
     def execute(self, prepared: Prepared, parameters: Sequence[object] = ()) -> Result:
         """Execute a statement. Outside a transaction, commit it, and repeat it if another client has changed its keys."""
@@ -123,7 +142,7 @@ class Session:
             if len(parameters) != len(prepared.parameter_types):
                 message = f"the statement requires {len(prepared.parameter_types)} parameters, but has {len(parameters)}"
                 raise SqlError(State.UNDEFINED_PARAMETER, message)
-            if self._is_in_block():
+            if self.is_in_block:
                 result = self._execute_once(prepared, parameters)
             else:
                 result = self._execute_alone(prepared, parameters)
@@ -178,6 +197,9 @@ class Session:
             self.fail()
             raise
 
+    def _use_engine(self) -> contextlib.AbstractContextManager[None]:
+        return self._shared.statements.take([self._shared.owner], self._interruption.check)
+
     def _require_usable(self, statement: object) -> None:
         match statement:
             case commands.End() | commands.Empty() | commands.Savepoint(action="ROLLBACK"):
@@ -192,7 +214,7 @@ class Session:
                 instance = self._instances.open(self._client)
                 on_error.callback(self._instances.release, instance)
                 self._executor = Executor(
-                    instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix
+                    instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix, self._shared.list_activity
                 )
                 on_error.pop_all()
         return self._executor
@@ -241,11 +263,13 @@ class Session:
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True
-        if self._transaction.has_read:
-            self._require_permissions(self._permissions_version)
-        version = self._permissions_version = self._connect().instance.permissions_version
-        result = self._execute_in_engine(statement, prepared, parameters)
-        return result._replace(require_permissions=partial(self._require_permissions, version))
+        with self._use_engine():
+            if not self._transaction.has_read:
+                self._permissions_version = self._connect().instance.permissions_version
+            else:
+                self._require_permissions(self._permissions_version)
+            result = self._execute_in_engine(statement, prepared, parameters)
+        return result._replace(require_permissions=partial(self._require_permissions, self._permissions_version))
 
     def _require_permissions(self, version: int) -> None:
         """Refuse rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
@@ -256,7 +280,7 @@ class Session:
     def _execute_in_engine(self, statement: Statement | Write, prepared: Prepared, parameters: Sequence[object]) -> Result:
         arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
         if isinstance(statement, Statement):
-            rows = self._connect().run(statement, arguments._replace(is_only_query=not self._is_in_block()))
+            rows = self._connect().run(statement, arguments._replace(is_only_query=not self.is_in_block))
             return Result(f"SELECT {len(rows)}", rows)
         if self._settings.get("transaction_read_only") == "on":
             raise SqlError(State.READ_ONLY_SQL_TRANSACTION, f"cannot execute {statement.verb} in a read-only transaction")
@@ -277,7 +301,7 @@ class Session:
                 self._use_savepoint(command)
                 return Result(command.action)
             case commands.Set():
-                if command.is_local and not self._is_in_block():
+                if command.is_local and not self.is_in_block:
                     self._warnings.append("SET LOCAL and SET TRANSACTION can only be used in transaction blocks")
                 self._assign(command.assignments, is_local=command.is_local)
                 return Result(command.tag)
@@ -320,9 +344,6 @@ class Session:
         self._channels.unlisten(None)
 
     # --- Transactions -------------------------------------------------------------------------------------------------
-
-    def _is_in_block(self) -> bool:
-        return self._is_implicit or self.status != IDLE
 
     def _end(self, command: commands.End) -> str:
         """Commit or roll back, and return the tag."""

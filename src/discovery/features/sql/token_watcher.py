@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
+from discovery.acl.permissions import OPERATOR, Access
 from discovery.acl.resolver import Identities
 from discovery.daemon.children.channel import Channel
 from discovery.model.errors import DiscoveryError
@@ -45,7 +46,7 @@ class TokenWatcher:
             return
         if login.token not in self._watches:
             self._watches[login.token] = self._tasks.spawn(keep_running(self._watch, login.token, identity))
-        self._channel.send(LoginResult(login.number, identity.accessor_id))
+        self._channel.send(LoginResult(login.number, identity.accessor_id, is_operator=_is_operator(identity)))
 
     async def _watch(self, token: str, known: Identity) -> None:
         while True:
@@ -54,7 +55,7 @@ class TokenWatcher:
             try:
                 identity = await self._identities.resolve(token)
                 if identity.authorizer.key != known.authorizer.key:
-                    self._channel.send(Changed(token))
+                    self._channel.send(Changed(token, _is_operator(identity)))
                 known = identity
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_POLL_SECONDS):
@@ -65,3 +66,8 @@ class TokenWatcher:
                 return
             finally:
                 cancel()
+
+
+def _is_operator(identity: Identity) -> bool:
+    # In report mode, the other authorizer allows everything and records each check.
+    return identity.authorizer.actual.allows(OPERATOR, Access.WRITE)

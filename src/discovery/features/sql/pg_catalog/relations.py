@@ -33,6 +33,13 @@ def create_settings(settings: Iterable[tuple[str, str]]) -> Relation:
     return _create({"name": name, "setting": value} for name, value in settings)
 
 
+def create_activity(rows: Sequence[Row]) -> Relation:
+    """Return `pg_stat_activity`."""
+    text, time = SqlType.TEXT, SqlType.TIMESTAMPTZ
+    types = {"pid": SqlType.INT4, "usename": text, "application_name": text, "client_addr": text, "backend_start": time}
+    return Relation([Column(*each) for each in (types | {"state": text, "state_change": time}).items()], rows)
+
+
 def _describe_class(name: str) -> dict[str, object]:
     return {
         "oid": TABLE_OIDS[name],

@@ -7,7 +7,8 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from ipaddress import ip_address
@@ -18,7 +19,6 @@ from discovery.cli.endpoint import Endpoint
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import end_process
-from discovery.model.limits import ClientQuota
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -28,9 +28,12 @@ from discovery.transport.tls_handshake import HandshakeRefused
 from ..control import Changed, Connections, Executed, LoginResult, Revoked, Settings, ToProcess
 from ..errors import SqlError, State
 from ..protocol.messages import AUTHENTICATION_OK, BackendKey, CancelRequest, Startup
+from ..results import Row
 from ..session import Session, Shared
 from ..statements.turns import Turns
 from ..tables import Instances
+from .activity import Activity
+from .admission import Place, admit
 from .connection import serve_session
 from .handshake import ClientSocket
 from .memory import MemoryLimit
@@ -42,7 +45,9 @@ _limited_log = RateLimitedLog(_log)
 
 LOGIN_SECONDS: Final = 30.0
 MAX_LOGINS: Final = 256
-"""Connections that have not logged in yet. One address may have half of them."""
+"""Connections that have not logged in yet. A further one replaces the oldest of the address that has the most."""
+MAX_RUNNING_STATEMENTS: Final = 8
+"""For one token, or without ACLs for one address. Further ones wait, so that other clients get their share of the processor."""
 _PAUSE_AFTER_ERROR_SECONDS: Final = 0.1
 _CLEANUP_SECONDS: Final = 1.0
 _MAX_EXHAUSTED_ROUNDS: Final = 10
@@ -74,6 +79,8 @@ class _Connection(NamedTuple):
     key: BackendKey
     worker: Worker
     task: "asyncio.Task[None]"
+    place: Place
+    activity: Activity
 
     def end(self, error: SqlError) -> None:
         self.socket.close(error)
@@ -93,7 +100,9 @@ class Server:
         self._instances = Instances(settings.max_memory_bytes // 2)
         self._tokens = Tokens(channel, self._instances)
         self._keys = Turns()
-        self._logins = ClientQuota(MAX_LOGINS)
+        self._statements = Turns(MAX_RUNNING_STATEMENTS)
+        self._logins: dict[ClientSocket, tuple[str, asyncio.Task[None]]] = {}
+        """Addresses and tasks of the unfinished logins, oldest first."""
         self._connections: dict[int, _Connection] = {}
         self._numbers = (number % 0x7FFFFFFF + 1 for number in itertools.count())
         self._tasks = BackgroundTasks()
@@ -116,6 +125,7 @@ class Server:
             case LoginResult():
                 self._tokens.finish_check(message)
             case Changed():
+                self._tokens.set_operator(message.token, is_operator=message.is_operator)
                 self._instances.invalidate(message.token)
             case Revoked():
                 # A login whose result has just arrived becomes a connection first.
@@ -147,6 +157,10 @@ class Server:
             for connection in self._connections.values():
                 if connection.socket.has_left:
                     connection.worker.interrupt()
+                elif (error := connection.activity.find_timeout()) is not None:
+                    address, accessor, _ = connection.place
+                    _log.info("closed idle SQL connection", extra=fields(client=address, accessor=accessor, sqlstate=error.state))
+                    connection.end(error)
             # Without free memory, the process could not even serve the clients whose departure would free some.
             exhausted_rounds = exhausted_rounds + 1 if not self._threads.running and self._memory.is_exhausted() else 0
             if exhausted_rounds >= _MAX_EXHAUSTED_ROUNDS:
@@ -167,25 +181,35 @@ class Server:
                 continue
             # Nothing else would end the connection of a host that has disappeared.
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            if self._logins.acquire(host):
-                self._tasks.spawn(self._serve_client(ClientSocket(accepted), host, is_exposed=is_exposed))
-            else:
-                _limited_log.warning("refused SQL connection, too many unfinished logins", client=host)
-                accepted.close()
+            if len(self._logins) >= MAX_LOGINS:
+                self._drop_login()
+            client = ClientSocket(accepted)
+            self._logins[client] = host, self._tasks.spawn(self._serve_client(client, host, is_exposed=is_exposed))
+            # `sock_accept` does not wait while connections are queued, and only a task that has started closes its socket.
+            await asyncio.sleep(0)
+
+    def _drop_login(self) -> None:
+        counts = Counter(host for host, _ in self._logins.values())
+        # Of equal ones, `max` returns the first.
+        host, task = self._logins.pop(max(self._logins, key=lambda client: counts[self._logins[client][0]]))
+        _limited_log.warning("closed SQL connection, too many unfinished logins", client=host)
+        task.cancel()
 
     async def _serve_client(self, client: ClientSocket, host: str, *, is_exposed: bool) -> None:
         with ExitStack() as cleanup:
             cleanup.callback(client.close)
+            login = None
             try:
                 try:
                     async with asyncio.timeout(LOGIN_SECONDS):
                         login = await self._log_in(client, cleanup, is_exposed=is_exposed)
                 finally:
-                    self._logins.release(host)
+                    self._logins.pop(client, None)
                 if login is not None:
                     await self._serve_session(client, host, login)
             except SqlError as error:
-                _limited_log.warning("refused SQL connection", client=host, sqlstate=error.state, reason=error.state.name.lower())
+                accessor, reason = login.accessor if login else "", error.state.name.lower()
+                _limited_log.warning("refused SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason)
                 client.close(error)
             except HandshakeRefused as refusal:
                 _limited_log.warning("refused TLS connection", port="SQL", client=host, reason=refusal, setting=refusal.setting)
@@ -217,29 +241,54 @@ class Server:
 
     async def _serve_session(self, client: ClientSocket, host: str, login: _Login) -> None:
         settings = self._settings
-        if len(self._connections) >= settings.max_connections:
-            hint = f"sql.max_connections is {settings.max_connections}."
-            raise SqlError(State.TOO_MANY_CONNECTIONS, "sorry, too many clients already", hint)
+        taken = [connection.place for connection in self._connections.values()]
+        place = admit(Place(host, login.accessor), taken, settings.max_connections, is_operator=self._tokens.is_operator(login.token))
         endpoint = Endpoint(
             "localhost", 80, authority="agent", token=login.token, connect=partial(private_http.connect, self._http, host)
         )
-        session = Session(self._instances, Client(endpoint), settings.statement_timeout_seconds, shared=Shared(self._keys))
+        session = Session(
+            self._instances,
+            Client(endpoint),
+            settings.statement_timeout_seconds,
+            shared=Shared(self._keys, self._statements, login.accessor or host, partial(self._list_activity, login.token)),
+            idle_seconds=(settings.idle_timeout_seconds, settings.idle_transaction_timeout_seconds),
+        )
         session.start(login.startup.parameters)
 
         def report(seconds: float) -> None:
             self._channel.send(Executed(host, login.accessor, seconds))
 
         worker = Worker(self._threads, session, login.accessor, settings.statement_timeout_seconds, report)
+        activity = Activity(session)
+
+        async def run(function: Callable[[], bytes]) -> bytes:
+            activity.set_active()
+            output = await worker.run(function)
+            activity.set_idle()
+            return output
+
         key = BackendKey(next(self._numbers), secrets.token_bytes(4))
         client.writer.write(AUTHENTICATION_OK)
-        serving = self._tasks.spawn(serve_session(client.reader, client.writer, session, worker.run, key), expected=(OSError,))
-        self._connections[key.process_id] = _Connection(client, login.token, key, worker, serving)
+        serving = self._tasks.spawn(serve_session(client.reader, client.writer, session, run, key), expected=(OSError,))
+        self._connections[key.process_id] = _Connection(client, login.token, key, worker, serving, place, activity)
         self._channel.send(Connections(len(self._connections)))
         try:
             await asyncio.wait([serving])
             client.close()
             await worker.finish()
+            # The place remains taken until the session has released the tables of its token.
+            await self._threads.start(session.close)
         finally:
             del self._connections[key.process_id]
             self._channel.send(Connections(len(self._connections)))
-        await self._threads.start(session.close)
+
+    def _list_activity(self, token: str) -> list[Row]:
+        """Return the connections of a token, or all for an operator. Any thread may call this."""
+        sees_all = self._tokens.is_operator(token)
+        rows: list[Row] = []
+        for number, connection in self._connections.copy().items():
+            if sees_all or connection.token == token:
+                (address, accessor, _), activity = connection.place, connection.activity
+                times = activity.start_time, activity.state, activity.change_time
+                rows.append((number, accessor or None, activity.application_name, address, *times))
+        return rows

@@ -21,9 +21,10 @@ class Tokens:
         self._channel = channel
         self._instances = instances
         self._numbers = itertools.count()
-        self._logins: dict[int, asyncio.Future[LoginResult]] = {}
+        self._logins: dict[int, tuple[str, asyncio.Future[LoginResult]]] = {}
         self._users: Counter[str] = Counter()
         """Number of connections of each token that the agent may be watching."""
+        self._operators: set[str] = set()
 
     @contextmanager
     def use(self, token: str) -> Iterator[None]:
@@ -39,10 +40,11 @@ class Tokens:
         if not token or token != token.strip() or not token.isprintable():
             raise SqlError(State.INVALID_PASSWORD, "password authentication failed", _PASSWORD_HINT)
         number = next(self._numbers)
-        self._logins[number] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[LoginResult] = asyncio.get_running_loop().create_future()
+        self._logins[number] = token, future
         self._channel.send(Login(number, token))
         try:
-            result = await self._logins[number]
+            result = await future
         finally:
             del self._logins[number]
         if result.is_unknown:
@@ -52,11 +54,24 @@ class Tokens:
         return result.accessor
 
     def finish_check(self, result: LoginResult) -> None:
-        if (login := self._logins.get(result.number)) is not None and not login.done():
-            login.set_result(result)
+        token, future = self._logins.get(result.number, ("", None))
+        if future is not None and not future.done():
+            self.set_operator(token, is_operator=result.is_operator)
+            future.set_result(result)
+
+    def set_operator(self, token: str, *, is_operator: bool) -> None:
+        if is_operator and token in self._users:
+            self._operators.add(token)
+        else:
+            self._operators.discard(token)
+
+    def is_operator(self, token: str) -> bool:
+        """Return whether a token that is in `use` has `operator:write`. Any thread may call this."""
+        return token in self._operators
 
     def drop_unused(self) -> None:
         """Stop watching the tokens that have neither a connection nor tables."""
         for token in [token for token, count in self._users.items() if not count and token not in self._instances]:
             del self._users[token]
+            self._operators.discard(token)
             self._channel.send(Unwatch(token))

@@ -20,6 +20,10 @@ class Channels:
         self._pending: frozenset[str] = frozenset()
         self._subscriptions: dict[str, Callable[[], None]] = {}
 
+    @property
+    def is_listening(self) -> bool:
+        return bool(self._committed)
+
     def listen(self, instance: Instance, channel: str) -> None:
         """Subscribe at once, so that an unknown channel fails here and not at the commit. Raises `SqlError`."""
         if channel not in self._subscriptions:

@@ -8,6 +8,7 @@ from discovery.cli.client import Client
 
 from .. import pg_catalog
 from ..engine import Statement
+from ..pg_catalog.relations import create_activity
 from ..results import Row
 from ..tables import TABLES, Instance
 from ..types import Column, SqlType
@@ -46,12 +47,14 @@ class Executor:
         warnings: list[str],
         settings: Settings,
         kv_prefix: str,
+        list_activity: Callable[[], Sequence[Row]],
     ) -> None:
         """Connect. Queries append their warnings to `warnings`."""
         self.instance = instance
         self._warnings = warnings
         self._settings = settings
         self._kv_prefix = kv_prefix
+        self._list_activity = list_activity
         self._client = client
         self._check_interruption = check_interruption
         self._connection = instance.database.connect()
@@ -61,6 +64,7 @@ class Executor:
     def describe(self, query: Statement, types: Sequence[SqlType | None]) -> tuple[list[SqlType], list[Column]]:
         """Return the types of the parameters, and the columns."""
         pg_catalog.install(self._connection, query, self._settings.list_all)
+        self._install_activity(query)
         inferred, columns = self._connection.describe(query, types)
         return list(inferred), list(columns or ())
 
@@ -68,6 +72,7 @@ class Executor:
         """Bring the tables of a query up to date, and return its result. `rows` has the content of temporary tables."""
         self._warnings += self.instance.refresh(query.tables, self._connection, self._client, self._check_interruption)
         pg_catalog.install(self._connection, query, self._settings.list_all)
+        self._install_activity(query)
         contents = dict(rows or {})
         unused = find_unused_columns(query.tree, _CONTENT_COLUMNS) if contents or "kv" in query.tables else set()
         if "kv" in query.tables:
@@ -90,6 +95,12 @@ class Executor:
 
     def close(self) -> None:
         self._connection.close()
+
+    def _install_activity(self, query: Statement) -> None:
+        if (name := "pg_stat_activity") in query.tables:
+            relation = create_activity(self._list_activity())
+            self._connection.create_table(name, relation.columns, temporary=True)
+            self._connection.load(name, relation.rows)
 
     def _read_names(self, bounds: Bounds) -> list[Entry]:
         names: set[str] = set()

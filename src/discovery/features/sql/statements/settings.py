@@ -16,6 +16,12 @@ _OPTION: Final = re.compile(r"(?<!\S)(?:-c\s*+|--)([^\s=]++)=((?:\\.|[^\s\\])*)\
 _ON: Final = "on|true|yes|1"
 _OFF: Final = "off|false|no|0"
 _UTC: Final = r"(etc/)?(utc|uct|gmt|zulu|universal|z)([+-]?0+(:00)?)?|[+-]?0+(:00)?"
+_TIMEOUT_KEYS: Final = {
+    "statement_timeout": "sql.statement_timeout",
+    "idle_session_timeout": "sql.idle_timeout",
+    "idle_in_transaction_session_timeout": "sql.idle_transaction_timeout",
+}
+"""Settings that a client can only lower, and the configuration keys of their limits."""
 _CONNECTION_FIELDS: Final = ("user", "database", "options")
 
 
@@ -79,7 +85,8 @@ _SETTINGS: Final = {
         _Setting("default_transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("default_transaction_read_only", "off", _convert_boolean, is_reported=True),
         _Setting("extra_float_digits", "1", _choose({digit: digit for digit in "123"}), "Numbers are never rounded: use 1 to 3."),
-        _fix("idle_in_transaction_session_timeout", "0", "0", "An idle transaction blocks no other client."),
+        _Setting("idle_in_transaction_session_timeout", "0", _convert_duration, _DURATION_HINT),
+        _Setting("idle_session_timeout", "0", _convert_duration, _DURATION_HINT),
         _Setting("in_hot_standby", "off", is_reported=True),
         _Setting("integer_datetimes", "on", is_reported=True),
         _fix("IntervalStyle", "postgres", "postgres", is_reported=True),
@@ -117,11 +124,12 @@ def is_transaction_mode(name: str) -> bool:
 class Settings:
     """Values by name in lower case. Changes are part of the current transaction."""
 
-    def __init__(self, max_timeout_seconds: float) -> None:
-        """Use the defaults. `max_timeout_seconds` limits `statement_timeout`; 0 is no limit."""
-        self._max_timeout_ms = round(max_timeout_seconds * 1000)
+    def __init__(self, max_timeout_seconds: float, max_idle_seconds: tuple[float, float] = (0, 0)) -> None:
+        """Use the defaults. The arguments limit the settings of `_TIMEOUT_KEYS`, in that order; 0 is no limit."""
+        limits = zip(_TIMEOUT_KEYS, (max_timeout_seconds, *max_idle_seconds), strict=True)
+        self._limits_ms = {name: round(seconds * 1000) for name, seconds in limits}
         self._defaults = {name: setting.default for name, setting in _SETTINGS.items()}
-        self._defaults["statement_timeout"] = self._convert("statement_timeout", "0")
+        self._defaults |= {name: self._convert(name, "0") for name in _TIMEOUT_KEYS}
         self._committed: dict[str, str] = {}
         self._pending: dict[str, str] = {}
         self._local: dict[str, str] = {}
@@ -158,7 +166,10 @@ class Settings:
     def lowered_timeout_seconds(self) -> float | None:
         """Value of `statement_timeout`, or None if it is the configured limit."""
         timeout_ms = _parse_duration_ms(self.get("statement_timeout"))
-        return timeout_ms / 1000 if timeout_ms and timeout_ms != self._max_timeout_ms else None
+        return timeout_ms / 1000 if timeout_ms and timeout_ms != self._limits_ms["statement_timeout"] else None
+
+    def get_seconds(self, name: str) -> float:
+        return (_parse_duration_ms(self.get(name)) or 0) / 1000
 
     def set(self, name: str, value: str | None, *, is_local: bool) -> None:
         """Change a setting. None is its default. Raises `SqlError`."""
@@ -199,12 +210,12 @@ class Settings:
             raise SqlError(State.INVALID_PARAMETER_VALUE, f'invalid value for parameter "{spelled}": "{text}"', setting.hint)
         if value is None:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, f'{spelled} "{text}" is not supported', setting.hint)
-        return self._limit_timeout(value) if name == "statement_timeout" and self._max_timeout_ms else value
+        return self._limit_timeout(name, value) if self._limits_ms.get(name) else value
 
-    def _limit_timeout(self, value: str) -> str:
+    def _limit_timeout(self, name: str, value: str) -> str:
         """Refuse a higher limit. Tools send 0 to remove a limit of their own, so it stands for the configured one."""
-        limit = _convert_duration(str(self._max_timeout_ms)) or "0"
-        if (_parse_duration_ms(value) or 0) > self._max_timeout_ms:
-            hint = "Raise sql.statement_timeout in the configuration of the agent."
-            raise SqlError(State.INVALID_PARAMETER_VALUE, f"statement_timeout {value} is above the limit of {limit}", hint)
+        limit = _convert_duration(str(self._limits_ms[name])) or "0"
+        if (_parse_duration_ms(value) or 0) > self._limits_ms[name]:
+            hint = f"Raise {_TIMEOUT_KEYS[name]} in the configuration of the agent."
+            raise SqlError(State.INVALID_PARAMETER_VALUE, f"{name} {value} is above the limit of {limit}", hint)
         return limit if value == "0" else value
