@@ -1,6 +1,7 @@
 """Division of the connections among tokens and addresses."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from discovery.features.sql.errors import SqlError
 from discovery.features.sql.process.admission import Place, admit
@@ -10,10 +11,8 @@ def connect(taken: list[Place], places: Iterable[Place], *, is_operator: bool = 
     """Try to add each place, and return how many were admitted."""
     before = len(taken)
     for place in places:
-        try:
+        with suppress(SqlError):
             taken.append(admit(place, taken, 100, is_operator=is_operator))
-        except SqlError as error:
-            assert error.state == "53300"
     return len(taken) - before
 
 

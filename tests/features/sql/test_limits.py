@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
@@ -187,7 +188,7 @@ def test_operator_can_connect_and_see_who_holds_the_connections(limited: SqlAgen
         assert [log_in(other, "127.0.0.1") for _ in range(2)] == ["", "53300"]
         assert {row[0] for row in connection.execute(holders.encode())} == {other["AccessorID"]}
         connection = clients.enter_context(limited.connect(operator["SecretID"]))
-        assert connection.execute(holders.encode()).fetchone() == (leaking["AccessorID"], "127.9.8.4", "idle", 3)
+        assert connection.execute(holders.encode()).fetchone() == (leaking["AccessorID"], ip_address("127.9.8.4"), "idle", 3)
         limited.http("PUT", f"/v1/acl/token/{operator['AccessorID']}", {"Policies": []})
         until(lambda: len(connection.execute(holders.encode()).fetchall()) == 1, "the other tokens to disappear")
 

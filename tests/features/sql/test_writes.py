@@ -240,7 +240,8 @@ def test_one_statement_deletes_as_many_keys_as_one_creates(session: Session, sql
     assert find_state(session, f"DELETE FROM kv WHERE key LIKE '{key}%'") == "54000"
     assert find_state(session, f"DELETE FROM kv WHERE key LIKE '{key}/%'") == "DELETE 128"
     unrelated = [{"KV": {"Verb": "check-index", "Key": key}}, {"KV": {"Verb": "delete", "Key": f"{key}/1"}}]
-    assert sql_agent.exchange("PUT", "/v1/txn", unrelated * 65)[0] == 413
+    with pytest.raises(StatusError, match="too many operations"):
+        Client(get_endpoint(sql_agent)).put("/v1/txn", unrelated * 65)
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,14 @@ class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
     def __init__(
-        self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "", shared: Shared | None = None, idle_seconds: tuple[float, float] = (0, 0),
+        self,
+        instances: Instances,
+        client: Client,
+        timeout_seconds: float = 0,
+        *,
+        kv_prefix: str = "",
+        shared: Shared | None = None,
+        idle_seconds: tuple[float, float] = (0, 0),
     ) -> None:
         """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
 
@@ -214,7 +221,13 @@ class Session:
                 instance = self._instances.open(self._client)
                 on_error.callback(self._instances.release, instance)
                 self._executor = Executor(
-                    instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix, self._shared.list_activity
+                    instance,
+                    self._client,
+                    self._interruption.check,
+                    self._warnings,
+                    self._settings,
+                    self._kv_prefix,
+                    self._shared.list_activity,
                 )
                 on_error.pop_all()
         return self._executor

@@ -14,8 +14,10 @@ class SqlType(IntEnum):
     INT4 = 23  # int
     TEXT = 25  # str
     JSON = 114  # str, the encoded document
+    CIDR = 650  # str
     FLOAT4 = 700  # float
     FLOAT8 = 701  # float
+    INET = 869  # str
     INT4_ARRAY = 1007  # list[int | None]
     TEXT_ARRAY = 1009  # list[str | None]
     INT8_ARRAY = 1016  # list[int | None]

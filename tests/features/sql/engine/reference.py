@@ -68,7 +68,7 @@ def fill_engine(engine: Connection) -> None:
 
 
 def fill_postgres(postgres: psycopg.Connection[Any]) -> None:
-    for name in ("json", "jsonb", "interval"):
+    for name in ("json", "jsonb", "interval", "inet", "cidr"):
         postgres.adapters.register_loader(name, TextLoader)
     for name, (definition, rows) in TABLES.items():
         postgres.execute(f"CREATE TEMPORARY TABLE {name} ({definition})".encode())

@@ -23,7 +23,7 @@ now()::timestamp(0)
 'infinity'::timestamptz
 date '9999-12-31' + 1
 interval '1 month' / 7
-address::inet FROM nodes
+'10.0.0.1/8'::inet::cidr
 SELECT * FROM nodes FOR UPDATE
 SELECT * FROM nodes TABLESAMPLE SYSTEM (50)
 SELECT * FROM nodes ORDER BY name FETCH FIRST 1 ROWS WITH TIES

@@ -42,6 +42,7 @@ def test_each_function_is_compared() -> None:
         "SELECT meta->>$1, coalesce(port, $2), left(id, $3), tags[$4], port BETWEEN $5 AND $6 FROM instances",
         "SELECT date_trunc($1, time), time > $2, time + $3, output ~ $4, round(index, $5) FROM check_history",
         "SELECT count(*) FROM kv WHERE flags = $1 AND data = $2 AND ($3::text IS NULL OR key = $3) HAVING count(*) > $4",
+        "SELECT $2::cidr, address::inet FROM nodes WHERE address::inet << $1",
         "SELECT * FROM generate_series(1, $1) UNION SELECT $2",
     ],
 )

@@ -6,7 +6,7 @@ from typing import Final
 
 from ..errors import SqlError, State
 from .constants import FALSE, INTEGER, NUMBER, TIME, TRUE, make_constant, read_constant
-from .values import FREE_SCALE, INTEGERS, JSONS, NUMBERS, TIMES, UNKNOWN, Digits, Value, make_value, quote, refuse
+from .values import FREE_SCALE, INTEGERS, JSONS, NETWORKS, NUMBERS, TIMES, UNKNOWN, Digits, Value, make_value, quote, refuse
 
 _SIMPLE_INTERVAL: Final = r"(-?\d+ (year|month|week|day|hour|minute|second)s? ?)+"
 _FROM_TEXT: Final = {
@@ -17,6 +17,8 @@ _FROM_TEXT: Final = {
     "timestamptz": f"_read_time(_require({{0}}, '{TIME}', '22007 invalid input syntax for a time'))",
     "interval": f"_require({{0}}, '{_SIMPLE_INTERVAL}', '22007 invalid input syntax for type interval')",
     "bool": f"_require(lower(trim({{0}})), '{'|'.join(TRUE + FALSE)}', '22P02 invalid input syntax for type boolean') IN {TRUE}",
+    "inet": "_read_inet({0})",
+    "cidr": "_require(_read_inet({0}), '.*/0*', '22P02 invalid cidr value: it has bits after its prefix')",
     "bytea": r"encode(_require({0}, '[^\\]*', '0A000 a backslash in a cast to bytea is not supported: use convert_to()'))",
 }
 _TO_TEXT: Final = {
@@ -26,6 +28,7 @@ _TO_TEXT: Final = {
     "interval": "_format_interval({0})",
     "bytea": r"'\x' || lower(hex({0}))",
     "jsonb": "_format_jsonb({0})",
+    **dict.fromkeys(NETWORKS, "_format_inet({0})"),
 }
 _OTHERS: Final = {
     **{(source, target): "{0}" for group in (NUMBERS, TIMES, JSONS) for source in group for target in group},
@@ -34,6 +37,7 @@ _OTHERS: Final = {
     ("jsonb", "json"): _TO_TEXT["jsonb"],
     ("float8", "numeric"): "printf('%.15g', {0})",
     ("float4", "numeric"): "printf('%.6g', {0})",
+    ("cidr", "inet"): "{0}",
     ("bool", "int4"): "{0}",
     ("int4", "bool"): "{0}",
 }
@@ -50,7 +54,10 @@ def cast(value: Value, target: str) -> Value:
         return make_constant(None, target) if value.constant is None else read_constant(str(value.constant), target)
     if source.endswith("[]") and target.endswith("[]"):
         item = cast(Value("item", source[:-2], value.scale, value.digits), target[:-2])
-        return make_value(f"list_transform({value.sql}, lambda item: {item.sql})", target, item.scale, item.digits)
+        array = make_value(f"list_transform({value.sql}, lambda item: {item.sql})", target, item.scale, item.digits)
+        # `<< ANY (…)` needs the listed elements.
+        is_listed = item.type in NETWORKS and value.items
+        return replace(array, items=tuple(cast(each, item.type) for each in value.items or ())) if is_listed else array
     if target == "text":
         return make_value(_format(value), target)
     template = _FROM_TEXT.get(target) if source == "text" else _OTHERS.get((source, target))
@@ -84,14 +91,16 @@ def _format(value: Value) -> str:
 
 
 def format_output(value: Value) -> str:
-    """Return the text that a client would get. It differs from a cast only for `bool`."""
+    """Return the text that a client would get. It differs from a cast only for `bool` and `inet`."""
     text = cast(value, "text").sql
+    if value.type == "inet":
+        return f"_shorten_inet({text})"
     return f"left({text}, 1)" if value.type == "bool" else text
 
 
 def is_implicit(source: str, target: str) -> bool:
     """Return whether an argument is converted without a cast. `json` becomes `jsonb`, so that columns have its operators."""
-    if source in (target, UNKNOWN) or (source, target) == JSONS:
+    if source in (target, UNKNOWN) or (source, target) in (JSONS, NETWORKS):
         return True
     groups = (group for group in (NUMBERS, TIMES) if source in group and target in group)
     return target != "float4" and any(group.index(source) < group.index(target) for group in groups)
@@ -104,7 +113,7 @@ def find_common_type(types: Sequence[str]) -> str | None:
     if all(each.endswith("[]") for each in known):
         item = find_common_type([each[:-2] for each in known])
         return item and item + "[]"
-    return next((max(known, key=group.index) for group in (NUMBERS, TIMES, JSONS) if known <= set(group)), None)
+    return next((max(known, key=group.index) for group in (NUMBERS, TIMES, JSONS, NETWORKS) if known <= set(group)), None)
 
 
 def unify(values: Sequence[Value], what: str) -> list[Value]:

@@ -12,9 +12,10 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Final, NoReturn
 
+from ..addresses import parse_address
 from ..errors import SqlError, State
 from ..types import Interval
-from .values import INTEGERS, MAX_DIGITS, UNKNOWN, Value, make_value, quote, refuse
+from .values import INTEGERS, MAX_DIGITS, NETWORKS, UNKNOWN, Value, make_value, quote, refuse
 
 INTEGER: Final = r"\s*[-+]?[0-9]+\s*"
 NUMBER: Final = r"\s*[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,3})?\s*"
@@ -58,6 +59,8 @@ def make_constant(constant: object, type_name: str) -> Value:
             raise SqlError(State.NUMERIC_VALUE_OUT_OF_RANGE, f"numeric has at most {MAX_DIGITS} digits")
         text = f"{number:f}"
         value = make_value(quote(text), type_name, len(text.partition(".")[2]))
+    elif type_name in NETWORKS:
+        value = make_value(quote(parse_address(str(constant), is_network=type_name == "cidr").sort_key), type_name)
     elif isinstance(constant, Interval):
         value = make_value("_interval({:d}, {:d}, {:d})".format(*constant), type_name)
     elif isinstance(constant, bytes):
@@ -186,6 +189,7 @@ def _read_interval(text: str) -> Interval:
 _READERS: Final[dict[str, Callable[[str], object]]] = {
     UNKNOWN: str,
     "text": str,
+    **dict.fromkeys(NETWORKS, str),
     "bool": _read_bool,
     "bytea": _read_bytes,
     "numeric": lambda text: Decimal(_require(NUMBER, text)),

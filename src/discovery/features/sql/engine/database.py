@@ -45,6 +45,7 @@ _CONFIGURATION: Final[dict[str, Any]] = {
 }
 _FROM_JSON: Final = {
     SqlType.BYTEA: "unhex({})",
+    SqlType.INET: "_read_inet({})",
     SqlType.TIMESTAMPTZ: "CAST({} AS TIMESTAMPTZ)",
     **{each: """from_json({}, '["VARCHAR"]')""" for each, name in TYPE_NAMES.items() if name.endswith("[]")},
 }

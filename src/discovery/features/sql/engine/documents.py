@@ -196,7 +196,7 @@ def encode(value: Value) -> Value:
         zone = ":00" if value.type == "timestamptz" else ""
         sql = f"""'"' || replace({cast(value, "text").sql}, ' ', 'T') || '{zone}"'"""
     else:
-        sql = f"to_json({cast(value, 'text').sql})"
+        sql = f"to_json({format_output(value)})"
     return make_value(sql, "json")
 
 

@@ -34,6 +34,8 @@ _OPERATORS: Final[dict[type[exp.Expr], str]] = {
     exp.Pow: "^",
     exp.BitwiseAnd: "&",
     exp.BitwiseOr: "|",
+    exp.BitwiseLeftShift: "<<",
+    exp.BitwiseRightShift: ">>",
     exp.DPipe: "||",
     exp.Like: "~~",
     exp.ILike: "~~*",

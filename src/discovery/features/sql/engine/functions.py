@@ -128,6 +128,8 @@ _OPERATORS: Final[dict[str, Template]] = {
     "@>(T[],T[]) bool": "_contains({0}, {1})",
     "<@(T[],T[]) bool": "_contains({1}, {0})",
     "&&(T[],T[]) bool": "list_has_any({0}, {1})",
+    "<<(inet,inet) bool": "_is_subnet({0}, {1})",
+    ">>(inet,inet) bool": "_is_subnet({1}, {0})",
     "=(jsonb,jsonb) bool": documents.equals,
     "<>(jsonb,jsonb) bool": lambda *both: make_value(f"NOT {documents.equals(*both).sql}", "bool"),
     "@>(jsonb,jsonb) bool": documents.contains,

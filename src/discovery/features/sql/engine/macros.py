@@ -7,6 +7,7 @@ import re
 from string import ascii_lowercase, ascii_uppercase
 from typing import Final
 
+from ..addresses import IPV4, IPV6
 from ..errors import SqlError, State
 from .failures import RAISED
 from .values import FREE_SCALE
@@ -93,6 +94,41 @@ _DEFINITIONS: Final = {
     "_bin(stride, x, origin)": """CASE WHEN _months(stride) <> 0 OR _interval_us(stride) <= 0
         THEN _fail('0A000 the stride must be positive and have no months') ELSE make_timestamp(epoch_us(x)
         - ((epoch_us(x) - epoch_us(origin)) % _interval_us(stride) + _interval_us(stride)) % _interval_us(stride)) END""",
+    # Addresses have the form of `Address.sort_key`. An octet above 255 becomes an `x`.
+    "_read_octets(x)": """list_aggregate(list_transform(regexp_extract_all(x, '[0-9]+'), lambda octet:
+        coalesce(lpad(bin(TRY_CAST(octet AS UTINYINT)), 8, '0'), 'x')), 'string_agg', '')""",
+    "_read_groups(x)": """coalesce(list_aggregate(list_transform(regexp_extract_all(x, '[^:]+'), lambda word:
+        CASE WHEN contains(word, '.') THEN _read_octets(word) ELSE lpad(bin(TRY_CAST('0x' || word AS INTEGER)), 16, '0') END),
+        'string_agg', ''), '')""",
+    "_mark_prefix(version, bits, size)": "version || left(bits, size) || '/' || substring(bits, size + 1)",
+    "_read_ipv4(x, size)": """list_transform([_read_octets(x)], lambda known: CASE WHEN size <= 32 AND size < length(known) + 8
+        AND NOT contains(known, 'x') THEN _mark_prefix('4', rpad(known, 32, '0'), size) END)[1]""",
+    "_read_ipv6(x, size)": """list_transform([list_transform(string_split(x, '::'), lambda half: _read_groups(half))],
+        lambda halves: CASE WHEN size > 128 OR contains(concat(halves[1], halves[2]), 'x') THEN NULL
+        WHEN length(halves[1] || halves[2]) < 128 OR (len(halves) = 1 AND length(halves[1]) = 128)
+        THEN _mark_prefix('6', concat(rpad(halves[1], CAST(128 - length(concat(halves[2])) AS INTEGER), '0'), halves[2]), size)
+        END)[1]""",
+    "_read_prefix(x, whole)": "CASE WHEN contains(x, '/') THEN TRY_CAST(split_part(x, '/', 2) AS UTINYINT) ELSE whole END",
+    "_read_inet(x)": f"""list_transform([x], lambda given: coalesce(CASE
+        WHEN regexp_full_match(given, '{IPV4}') THEN _read_ipv4(split_part(given, '/', 1), _read_prefix(given, 32))
+        WHEN regexp_full_match(given, '{IPV6}') THEN _read_ipv6(split_part(given, '/', 1), _read_prefix(given, 128)) END,
+        CASE WHEN given IS NOT NULL
+        THEN _fail('22P02 invalid input syntax for type inet: "' || left(given, 200) || '"') END))[1]""",
+    "_is_subnet(a, b)": """list_transform([[split_part(a, '/', 1), split_part(b, '/', 1)]],
+        lambda pair: starts_with(pair[1], pair[2]) AND pair[1] <> pair[2])[1]""",
+    "_format_octets(x)": """list_aggregate(list_transform(regexp_extract_all(right(x, 32), '.{8}'),
+        lambda octet: CAST('0b' || octet AS INTEGER)), 'string_agg', '.')""",
+    # The first of the longest runs of zeros is left out.
+    "_format_groups(x)": r"""list_transform([':' || list_aggregate(list_transform(regexp_extract_all(x, '.{16}'),
+        lambda word: printf('%x', CAST('0b' || word AS INTEGER))), 'string_agg', ':') || ':'], lambda words:
+        regexp_replace(regexp_replace(words, coalesce(list_max(regexp_extract_all(words, ':(?:0:){2,}')), '::'), '::'),
+        '^:([^:])|([^:]):$', '\1\2', 'g'))[1]""",
+    "_format_host(x)": """list_transform([x], lambda digits: CASE WHEN length(digits) = 32 THEN _format_octets(digits)
+        WHEN regexp_matches(digits, '^0{80}1{16}') THEN '::ffff:' || _format_octets(digits)
+        WHEN regexp_matches(digits, '^0{96,111}1') THEN '::' || _format_octets(digits) ELSE _format_groups(digits) END)[1]""",
+    "_format_inet(x)": """list_transform([x],
+        lambda stored: _format_host(replace(stored[2:], '/', '')) || '/' || (strpos(stored, '/') - 2))[1]""",
+    "_shorten_inet(x)": r"regexp_replace(x, '^([^:]*)/32$|/128$', '\1')",
     # JSON. DuckDB also accepts a comma before a closing bracket, NaN and Infinity.
     "_require_json(x)": r"""CASE WHEN NOT json_valid(x) OR regexp_matches(regexp_replace(x, '"([^"\\]|\\.)*"', '0', 'g'),
         '(?i),\s*[]}]|nan|inf') THEN _fail('22P02 invalid input syntax for type json') ELSE x END""",

@@ -18,7 +18,7 @@ _TYPES: Final = {
         "float4": "float float4",
         "float8": "double float8",
         "text": "text varchar name",
-        **{name: name for name in ("json", "jsonb", "date", "timestamp", "timestamptz", "interval")},
+        **{name: name for name in ("json", "jsonb", "date", "timestamp", "timestamptz", "interval", "inet", "cidr")},
     }.items()
     for name in names.split()
 }

@@ -7,7 +7,8 @@ from decimal import Decimal
 from typing import Any
 
 from ..types import Interval, SqlType
-from .values import SQL_TYPES, Digits, Value, refuse
+from .casts import format_output
+from .values import NETWORKS, SQL_TYPES, Digits, Value, refuse
 
 
 def get_sql_type(type_name: str) -> SqlType:
@@ -21,6 +22,8 @@ def select_output(value: Value, column: str) -> str:
     """Return the expression to fetch. As a `timedelta`, an interval would lose its months."""
     if value.type == "interval":
         return f"CASE WHEN {column} IS NOT NULL THEN [_months({column}), day({column}), _microseconds({column})] END"
+    if value.type in NETWORKS:
+        return format_output(value.refer(column))
     if value.type.startswith(("date", "timestamp")):
         # DuckDB returns a text for a year that Python cannot represent.
         return f"CASE WHEN year({column}) NOT BETWEEN 1 AND 9999 THEN _fail('22008 the year is out of range') ELSE {column} END"

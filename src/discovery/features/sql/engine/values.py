@@ -15,6 +15,7 @@ INTEGERS: Final = ("int2", "int4", "int8")
 NUMBERS: Final = (*INTEGERS, "numeric", "float4", "float8")
 TIMES: Final = ("date", "timestamp", "timestamptz")
 JSONS: Final = ("json", "jsonb")
+NETWORKS: Final = ("cidr", "inet")
 MAX_DIGITS: Final = 38
 FREE_SCALE: Final = 24
 """Digits after the point of a `numeric` whose scale depends on its value."""
@@ -34,6 +35,8 @@ _STORAGE: Final = {
     "text": "VARCHAR",
     "json": "VARCHAR",
     "jsonb": "VARCHAR",
+    # As `Address.sort_key`.
+    **dict.fromkeys(NETWORKS, "VARCHAR"),
     "date": "DATE",
     "timestamp": "TIMESTAMP",
     # In UTC. DuckDB's own type for it computes with ICU, which is much slower.

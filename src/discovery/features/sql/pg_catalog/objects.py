@@ -48,6 +48,8 @@ _SCALARS: Final = (
     Type(SqlType.JSON, "json", "json", -1, "U", 199),
     Type(SqlType.FLOAT4, "float4", "real", 4, "N", 1021),
     Type(SqlType.FLOAT8, "float8", "double precision", 8, "N", 1022),
+    Type(SqlType.CIDR, "cidr", "cidr", -1, "I", 651),
+    Type(SqlType.INET, "inet", "inet", -1, "I", 1041),
     Type(1043, "varchar", "character varying", -1, "S", 1015),
     Type(SqlType.DATE, "date", "date", 4, "D", 1182),
     Type(SqlType.TIMESTAMP, "timestamp", "timestamp without time zone", 8, "D", 1115),

@@ -36,7 +36,7 @@ def create_settings(settings: Iterable[tuple[str, str]]) -> Relation:
 def create_activity(rows: Sequence[Row]) -> Relation:
     """Return `pg_stat_activity`."""
     text, time = SqlType.TEXT, SqlType.TIMESTAMPTZ
-    types = {"pid": SqlType.INT4, "usename": text, "application_name": text, "client_addr": text, "backend_start": time}
+    types = {"pid": SqlType.INT4, "usename": text, "application_name": text, "client_addr": SqlType.INET, "backend_start": time}
     return Relation([Column(*each) for each in (types | {"state": text, "state_change": time}).items()], rows)
 
 

@@ -209,7 +209,9 @@ class Server:
                     await self._serve_session(client, host, login)
             except SqlError as error:
                 accessor, reason = login.accessor if login else "", error.state.name.lower()
-                _limited_log.warning("refused SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason)
+                _limited_log.warning(
+                    "refused SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason
+                )
                 client.close(error)
             except HandshakeRefused as refusal:
                 _limited_log.warning("refused TLS connection", port="SQL", client=host, reason=refusal, setting=refusal.setting)
@@ -242,7 +244,9 @@ class Server:
     async def _serve_session(self, client: ClientSocket, host: str, login: _Login) -> None:
         settings = self._settings
         taken = [connection.place for connection in self._connections.values()]
-        place = admit(Place(host, login.accessor), taken, settings.max_connections, is_operator=self._tokens.is_operator(login.token))
+        place = admit(
+            Place(host, login.accessor), taken, settings.max_connections, is_operator=self._tokens.is_operator(login.token)
+        )
         endpoint = Endpoint(
             "localhost", 80, authority="agent", token=login.token, connect=partial(private_http.connect, self._http, host)
         )
@@ -290,5 +294,5 @@ class Server:
             if sees_all or connection.token == token:
                 (address, accessor, _), activity = connection.place, connection.activity
                 times = activity.start_time, activity.state, activity.change_time
-                rows.append((number, accessor or None, activity.application_name, address, *times))
+                rows.append((number, accessor or None, activity.application_name, address.partition("%")[0], *times))
         return rows

@@ -7,7 +7,7 @@ from typing import Any, Final
 from ...errors import SqlError, State
 from ...types import SqlType
 from ..messages import encode_text
-from . import intervals, numbers, strings, times
+from . import intervals, networks, numbers, strings, times
 from .arrays import create_array
 from .codec import Codec
 
@@ -20,6 +20,8 @@ _CODECS: Final[Mapping[SqlType, Codec]] = {
     SqlType.TEXT: strings.TEXT,
     SqlType.JSON: strings.JSON,
     SqlType.JSONB: strings.JSONB,
+    SqlType.INET: networks.INET,
+    SqlType.CIDR: networks.CIDR,
     SqlType.INT2: numbers.INT2,
     SqlType.INT4: numbers.INT4,
     SqlType.INT8: numbers.INT8,
