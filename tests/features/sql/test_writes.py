@@ -262,6 +262,17 @@ def test_single_statements_of_one_port_do_not_fail_each_other(sql_agent: SqlAgen
         assert len({row for rows in threads.map(write, range(8)) for row in rows}) == 24
 
 
+def test_slow_statement_succeeds_beside_a_fast_writer(sql_agent: SqlAgent, key: str) -> None:
+    sql_agent.put(key, b"0")
+    add = f"UPDATE kv SET value = value::int + ~ WHERE key = '{key}'"
+    slow_one = "(SELECT sign(length(max(md5(n::text))))::int FROM generate_series(1, 300000) n)"
+    with sql_agent.connect() as fast, sql_agent.connect() as slow, ThreadPoolExecutor() as threads:
+        running, count = threads.submit(observe, slow, add.replace("~", slow_one)), 1
+        while not running.done():
+            count += fast.execute(add.replace("~", "1").encode()).rowcount
+    assert (running.result()[0], sql_agent.get(key)) == ("UPDATE 1", b"%d" % count)
+
+
 @pytest.mark.parametrize(("conflicts", "outcome", "value"), [(5, "UPDATE 1", b"5+"), (6, "40001", b"6")])
 def test_single_statement_is_repeated_five_times(
     session: Session, client: InterceptedClient, sql_agent: SqlAgent, key: str, conflicts: int, outcome: str, value: bytes
