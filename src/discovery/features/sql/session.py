@@ -8,6 +8,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
@@ -17,7 +18,7 @@ from .engine import Statement, parse_tree
 from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
 from .errors import SqlError, State
-from .results import Prepared, Result
+from .results import Prepared, Result, Row
 from .statements import commands
 from .statements.channels import Channels
 from .statements.executor import Arguments, Executor
@@ -26,6 +27,7 @@ from .statements.keys import Conflict
 from .statements.lexer import split_statements
 from .statements.settings import Settings, is_transaction_mode, spell_name
 from .statements.transaction import Transaction
+from .statements.turns import Turns
 from .statements.writes import WRITES, Write
 from .tables import Instances
 from .types import Column, SqlType
@@ -43,12 +45,34 @@ class _Savepoint(NamedTuple):
     restorers: Sequence[Callable[[], None]]
 
 
+class Shared(NamedTuple):
+    """What a session shares with the others of its process."""
+
+    keys: Turns
+    """Keys that a session is committing, or for which it repeats a statement."""
+    statements: Turns
+    """Statements that use the engine, by `owner`."""
+    owner: str = ""
+    list_activity: Callable[[], Sequence[Row]] = list
+    """Returns the rows of `pg_stat_activity` that this session may see."""
+
+
 class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
-    def __init__(self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "") -> None:
+    def __init__(
+        self,
+        instances: Instances,
+        client: Client,
+        timeout_seconds: float = 0,
+        *,
+        kv_prefix: str = "",
+        shared: Shared | None = None,
+        idle_seconds: tuple[float, float] = (0, 0),
+    ) -> None:
         """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
 
+        `idle_seconds` are the same for the idle timeouts, outside and inside a transaction.
         Queries see only the keys with `kv_prefix`.
         """
         self.status = IDLE
@@ -62,7 +86,8 @@ class Session:
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
-        self._settings = Settings(timeout_seconds)
+        self._shared = shared or Shared(Turns(), Turns())
+        self._settings = Settings(timeout_seconds, idle_seconds)
         self._channels = Channels(self._notify)
         self._executor: Executor | None = None
         self._interruption = Interruption(self._stop_engine)
@@ -70,12 +95,26 @@ class Session:
         self._savepoints: list[_Savepoint] = []
         self._is_implicit = False
         self._has_queried = False
+        self._permissions_version = 0
+        """Version of the permissions with which the transaction has read its keys."""
         self._warnings: list[str] = []
 
     @property
     def settings(self) -> dict[str, str]:
         """Settings whose changes the protocol reports."""
         return self._settings.list_reported()
+
+    @property
+    def is_in_block(self) -> bool:
+        """Whether a transaction is open, with or without `BEGIN`."""
+        return self._is_implicit or self.status != IDLE
+
+    @property
+    def idle_timeout_seconds(self) -> float:
+        """Time for which the client may now be silent, or 0 for no limit. A listener is silent by design."""
+        if self.is_in_block:
+            return self._settings.get_seconds("idle_in_transaction_session_timeout")
+        return 0 if self._channels.is_listening else self._settings.get_seconds("idle_session_timeout")
 
     def start(self, parameters: Mapping[str, str]) -> None:
         """Apply the parameters of a startup message."""
@@ -96,11 +135,12 @@ class Session:
                 return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
             if pg_catalog.is_type_lookup(statements[0]):
                 return pg_catalog.TYPE_LOOKUP
-            statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
-            if (kind := WRITES.get(type(statement.tree))) is not None:
-                write = kind(statement.tree, self._connect(), parameter_types)
-                return Prepared(write, write.parameter_types, write.columns)
-            return Prepared(statement, *self._connect().describe(statement, parameter_types))
+            with self._use_engine():
+                statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
+                if (kind := WRITES.get(type(statement.tree))) is not None:
+                    write = kind(statement.tree, self._connect(), parameter_types)
+                    return Prepared(write, write.parameter_types, write.columns)
+                return Prepared(statement, *self._connect().describe(statement, parameter_types))
 
     def execute(self, prepared: Prepared, parameters: Sequence[object] = ()) -> Result:
         """Execute a statement. Outside a transaction, commit it, and repeat it if another client has changed its keys."""
@@ -109,7 +149,7 @@ class Session:
             if len(parameters) != len(prepared.parameter_types):
                 message = f"the statement requires {len(prepared.parameter_types)} parameters, but has {len(parameters)}"
                 raise SqlError(State.UNDEFINED_PARAMETER, message)
-            if self._is_in_block():
+            if self.is_in_block:
                 result = self._execute_once(prepared, parameters)
             else:
                 result = self._execute_alone(prepared, parameters)
@@ -125,7 +165,8 @@ class Session:
         """Commit, unless `BEGIN` has opened a transaction. The call needs no `begin_implicit` before it."""
         was_implicit, self._is_implicit = self._is_implicit, False
         if was_implicit and self.status == IDLE:
-            self._commit()
+            with self._run_statement():
+                self._commit()
 
     def fail(self) -> None:
         """Abort the transaction after an error. The methods of the session do so themselves."""
@@ -163,6 +204,9 @@ class Session:
             self.fail()
             raise
 
+    def _use_engine(self) -> contextlib.AbstractContextManager[None]:
+        return self._shared.statements.take([self._shared.owner], self._interruption.check)
+
     def _require_usable(self, statement: object) -> None:
         match statement:
             case commands.End() | commands.Empty() | commands.Savepoint(action="ROLLBACK"):
@@ -177,7 +221,13 @@ class Session:
                 instance = self._instances.open(self._client)
                 on_error.callback(self._instances.release, instance)
                 self._executor = Executor(
-                    instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix
+                    instance,
+                    self._client,
+                    self._interruption.check,
+                    self._warnings,
+                    self._settings,
+                    self._kv_prefix,
+                    self._shared.list_activity,
                 )
                 on_error.pop_all()
         return self._executor
@@ -191,22 +241,32 @@ class Session:
             self._executor.interrupt()
 
     def _execute_alone(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
+        """Execute and commit. After a conflict, other sessions of this process cannot commit the same keys until it is done."""
         repeats = 0
-        while True:
-            started = time.monotonic()
-            result = self._execute_once(prepared, parameters)
-            try:
-                if self.status == IDLE:
+        held: frozenset[str] = frozenset()
+        with contextlib.ExitStack() as turn:
+            while True:
+                started = time.monotonic()
+                result = self._execute_once(prepared, parameters)
+                if self.status != IDLE:
+                    return result
+                if not (was_held := self._transaction.written_keys <= held):
+                    turn.close()
+                    held = self._transaction.written_keys
+                    turn.enter_context(self._shared.keys.take(held, self._interruption.check))
+                try:
                     self._interruption.check()
-                    self._commit()
-            except Conflict:
-                if repeats == MAX_REPEATS:
-                    raise
-            else:
-                return result
-            repeats += 1
-            # Clients conflict again unless their attempts are further apart than one of them takes.
-            time.sleep(random.uniform(0, min((time.monotonic() - started) * 3**repeats, _MAX_PAUSE_SECONDS)))
+                    self._commit(held)
+                except Conflict:
+                    if was_held and repeats == MAX_REPEATS:
+                        raise
+                else:
+                    return result
+                # A repeat that chose other keys may have lost to this process again. Only the statement timeout limits those.
+                repeats += was_held or not repeats
+                if was_held:
+                    # Clients conflict again unless their attempts are further apart than one of them takes.
+                    time.sleep(random.uniform(0, min((time.monotonic() - started) * 3**repeats, _MAX_PAUSE_SECONDS)))
 
     def _execute_once(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
         statement = prepared.statement
@@ -216,9 +276,24 @@ class Session:
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True
+        with self._use_engine():
+            if not self._transaction.has_read:
+                self._permissions_version = self._connect().instance.permissions_version
+            else:
+                self._require_permissions(self._permissions_version)
+            result = self._execute_in_engine(statement, prepared, parameters)
+        return result._replace(require_permissions=partial(self._require_permissions, self._permissions_version))
+
+    def _require_permissions(self, version: int) -> None:
+        """Refuse rows that were read with earlier permissions. Keys cannot be read again, because updates could be lost."""
+        if version != self._connect().instance.permissions_version:
+            message = "the permissions of the token have changed since this transaction or cursor read its rows"
+            raise SqlError(State.SERIALIZATION_FAILURE, message, "Roll back, and repeat the transaction.")
+
+    def _execute_in_engine(self, statement: Statement | Write, prepared: Prepared, parameters: Sequence[object]) -> Result:
         arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
         if isinstance(statement, Statement):
-            rows = self._connect().run(statement, arguments._replace(is_only_query=not self._is_in_block()))
+            rows = self._connect().run(statement, arguments._replace(is_only_query=not self.is_in_block))
             return Result(f"SELECT {len(rows)}", rows)
         if self._settings.get("transaction_read_only") == "on":
             raise SqlError(State.READ_ONLY_SQL_TRANSACTION, f"cannot execute {statement.verb} in a read-only transaction")
@@ -239,7 +314,7 @@ class Session:
                 self._use_savepoint(command)
                 return Result(command.action)
             case commands.Set():
-                if command.is_local and not self._is_in_block():
+                if command.is_local and not self.is_in_block:
                     self._warnings.append("SET LOCAL and SET TRANSACTION can only be used in transaction blocks")
                 self._assign(command.assignments, is_local=command.is_local)
                 return Result(command.tag)
@@ -283,9 +358,6 @@ class Session:
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
-    def _is_in_block(self) -> bool:
-        return self._is_implicit or self.status != IDLE
-
     def _end(self, command: commands.End) -> str:
         """Commit or roll back, and return the tag."""
         if self.status == IDLE:
@@ -324,10 +396,11 @@ class Session:
             restore()
         self.status = IN_TRANSACTION
 
-    def _commit(self) -> None:
-        """Store the changes. The transaction also ends if that fails."""
+    def _commit(self, held: frozenset[str] = frozenset()) -> None:
+        """Store the changes. The transaction also ends if that fails. The caller holds either all written keys or none."""
         try:
-            self._transaction.commit()
+            with self._shared.keys.take(self._transaction.written_keys - held, self._interruption.check):
+                self._transaction.commit()
             self._settings.commit()
             self._channels.commit()
         finally:
