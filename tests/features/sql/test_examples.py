@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 import yaml
@@ -69,10 +70,19 @@ DATA: Mapping[str, tuple[str, Sequence[Sequence[object]]]] = {
     ),
     "sessions": ("id node name", [("s1", "app1", "web leader"), ("s2", "app2", "idle")]),
     "check_history": (
-        "index time node service service_id check_id old_status status",
-        [(index, *change) for index, change in enumerate(CHECK_CHANGES)],
+        "time node service service_id check_id old_status status",
+        CHECK_CHANGES,
     ),
     "catalog_history": ("time kind action node service service_id", [(ago(70), "service", "modified", "app1", "web", "web")]),
+    "failure_history": (
+        "start_time end_time node service service_id status",
+        [
+            (ago(20_000), ago(19_000), "app2", "web", "web", "critical"),
+            (ago(118), ago(115), "app1", "web", "web", "critical"),
+            (ago(65), ago(55), "app1", "web", "web", "critical"),
+            (ago(30), None, "db1", "db", "db", "critical"),
+        ],
+    ),
     "kv_history": (
         "index time key action value",
         [
@@ -98,7 +108,7 @@ PAGE_RESULTS = {
         (ago(120), "modified", "workers=4", "workers=40"),
         (ago(500), "created", None, "workers=4"),
     ],
-    "How long did failures last?": [("web", 2, lasting(10))],
+    "How long did failures last?": [("db", 1, ANY), ("web", 2, lasting(10))],
     "What is critical now, since when, and why?": [("db", "db1", "Serf", ago(30), "failed")],
     "Which services have all their passing instances in one zone?": [("api", "b", 1)],
     "Which services fail if this node stops?": [("api",)],
@@ -115,6 +125,9 @@ def connection() -> Iterator[Connection]:
     for name, (names, rows) in DATA.items():
         columns = TABLES[name].columns
         records = [dict(zip(names.split(), row, strict=True)) for row in rows]
+        for record in records:
+            time = record.get("time") or record.get("start_time")
+            record["sequence"] = int(time.timestamp()) if isinstance(time, datetime) else None
         connection.create_table(name, columns)
         connection.load(name, [[record.get(column.name) for column in columns] for record in records])
     yield connection
@@ -128,7 +141,11 @@ def run(connection: Connection, text: str) -> list[tuple]:
 
 
 def run_panel(connection: Connection, title: str, services: str = SERVICE_VARIABLE["allValue"]) -> list[tuple]:
-    """Run a panel for the last three hours. Source of the expansions: Grafana's documentation of the data source."""
+    return run(connection, expand_panel(title, services))
+
+
+def expand_panel(title: str, services: str) -> str:
+    """Return the query of a panel for the last three hours. Source of the expansions: Grafana's documentation of the data source."""
     start, end = (f"'{time:%Y-%m-%dT%H:%M:%S}Z'" for time in (ago(180), NOW))
     text = PANELS[title]
     for macro, expansion in {
@@ -140,7 +157,7 @@ def run_panel(connection: Connection, title: str, services: str = SERVICE_VARIAB
         "$__interval_ms": str(STEP_SECONDS * 1000),
     }.items():
         text = text.replace(macro, expansion)
-    return run(connection, text)
+    return text
 
 
 @pytest.mark.parametrize("question", PAGE)
@@ -150,7 +167,7 @@ def test_query_of_the_page_answers_its_question(connection: Connection, question
 
 def test_every_query_and_panel_is_tested() -> None:
     assert PAGE.keys() == PAGE_RESULTS.keys()
-    assert len(PANELS) == 5
+    assert len(PANELS) == 6
 
 
 @pytest.mark.parametrize(

@@ -54,6 +54,8 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 class _Row(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     time: int = 0
+    clock_offset: int = 0
+    """Sum of the steps by which the recorder's clock was set back before. The writer sets it."""
     state_index: int
     action: str
 

@@ -11,6 +11,10 @@ GAPS: Final = "gaps"
 HEALTH: Final = "health"
 """Name of a table that is computed from checks and catalog, and has a single page."""
 REGISTERED: Final = "registered"
+CHECK_STATE: Final = """CASE WHEN status != 'passing' AND action != 'deleted' THEN
+    CASE WHEN check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*' THEN 'maintenance' ELSE status END
+END"""
+"""SQL for the problem that a row of a check gives its instance or node, or NULL. Both SQLite and the SQL port evaluate it."""
 MAX_ROWS: Final = 10_000
 """Highest `limit` of a request."""
 
@@ -73,6 +77,7 @@ class CheckTransition(Record, frozen=True):
     """Transition of a check. `old_status` is empty for a new check, and `status` for a removed one."""
 
     time: str
+    sequence: int
     index: int
     action: str
     node: str
@@ -88,6 +93,7 @@ class CatalogChange(Record, frozen=True):
     """Change of a node or of an instance of a service."""
 
     time: str
+    sequence: int
     index: int
     action: str
     kind: str
@@ -100,6 +106,7 @@ class KeyVersion(Record, frozen=True):
     """Version of a key. `after_gap`: versions may be missing directly before it."""
 
     time: str
+    sequence: int
     index: int
     action: str
     key: str

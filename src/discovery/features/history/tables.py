@@ -19,7 +19,7 @@ FORMAT_VERSION: Final = 1
 FOREVER: Final = 2**62
 """Value of `ended` in the row with the present state of an item."""
 
-_ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow}
+ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow}
 _ROW_OVERHEAD_BYTES: Final = 200
 _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
@@ -41,7 +41,8 @@ CREATE INDEX gaps_end ON gaps (end_time);
 """
 _TABLE: Final = """
 CREATE TABLE {name} (
-    id INTEGER PRIMARY KEY AUTOINCREMENT, time INTEGER, ended INTEGER, bytes INTEGER, state_index INTEGER, action TEXT, {columns}
+    id INTEGER PRIMARY KEY AUTOINCREMENT, time INTEGER, ended INTEGER, bytes INTEGER, state_index INTEGER, action TEXT, {columns},
+    clock_offset INTEGER
 );
 INSERT INTO totals VALUES ('{name}', 0, 0, 0, 0);
 CREATE UNIQUE INDEX {name}_present ON {name} ({item}) WHERE ended = {forever};
@@ -115,7 +116,7 @@ def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> I
 
 
 def _select(connection: sqlite3.Connection, table: str, clauses: str, parameters: Sequence[object]) -> Iterator[Any]:
-    kind = _ROW_TYPES[table]
+    kind = ROW_TYPES[table]
     names = kind.__struct_fields__
     for values in connection.execute(f"SELECT {','.join(names)} FROM {table} {clauses}", parameters):
         columns = dict(zip(names, values, strict=True))

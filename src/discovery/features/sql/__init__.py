@@ -12,6 +12,7 @@ FEATURE: Final = Feature(
     package=__name__,
     is_enabled=lambda options: options.ports.sql > 0,
     extra="sql",
+    requires=("history",),
     keys=("ports.sql", "sql.", "tls.sql.", "addresses.sql"),
     cli={"sql": "Queries the catalog, keys, sessions, members and history with SQL"},
     metrics=(CONNECTIONS, REQUEST_DURATION, RESTARTS),

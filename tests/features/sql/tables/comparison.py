@@ -38,6 +38,7 @@ QUERIES = {
     "check_history": "SELECT time, index, node, check_id, status, output, action FROM check_history",
     "catalog_history": "SELECT time, index, kind, action, node, service FROM catalog_history",
     "kv_history": "SELECT time, index, key, action, value FROM kv_history",
+    "failure_history": "SELECT lower(node), service, lower(service_id), status FROM failure_history WHERE end_time IS NULL",
     "history_gaps": "SELECT start_time, reason FROM history_gaps",
 }
 CATALOG = ("nodes", "services", "instances", "checks")
@@ -221,6 +222,21 @@ class _HttpTables:
         for start, row in self._list_history("kv"):
             value = None if row["Action"] == "deleted" else base64.b64decode(row["Value"] or "").decode()
             yield [*start, *_pick(row, "Key Action"), value]
+
+    def failure_history(self) -> Rows:
+        """Return the failures that last, from the newest row of each check and instance."""
+
+        def list_present(table: str, name: str) -> list[Record]:
+            rows = sorted((row for _, row in self._list_history(table)), key=lambda row: (row["Sequence"], row["Action"] != "deleted"))
+            newest = {(row["Node"].lower(), row[name].lower()): row for row in rows}
+            return [row for row in newest.values() if row["Action"] != "deleted"]
+
+        checks = list_present("checks", "CheckID")
+        for row in list_present("catalog", "ServiceID"):
+            node, instance = row["Node"].lower(), row["ServiceID"].lower()
+            own = {each["Status"] for each in checks if each["Node"].lower() == node and each["ServiceID"].lower() in ("", instance)}
+            if instance and (problems := own & {"critical", "warning"}):
+                yield [node, row["ServiceName"], instance, min(problems)]
 
     def history_gaps(self) -> Rows:
         return ([_parse_time(gap["StartTime"]), gap["Reason"]] for gap in self._get("/v1/history/gaps")["Rows"])

@@ -106,6 +106,7 @@ def build_page(cursor: str, *rows: tuple[int, str, str], start: int = 0, **field
     """Return a response of `/v1/history/kv`. A row has the second, the key and the action."""
     records = [
         {"Time": f"2026-01-01T00:00:{second:02}Z", "Index": second, "Key": key, "Action": action, "Value": None}
+        | {"Sequence": second}
         for second, key, action in rows
     ]
     return {"Rows": records, "Cursor": cursor, "More": False, "Reset": False, "Start": f"2026-01-01T00:00:{start:02}Z", **fields}

@@ -21,9 +21,9 @@ def with_type(name: str, rows: Iterable[Row]) -> Iterator[Row]:
     return ({"Type": name, **row} for row in rows)
 
 
-def merge(*tables: Iterable[Row]) -> Iterator[Row]:
+def merge(*tables: Iterable[Row], field: str = "Sequence") -> Iterator[Row]:
     """Combine rows that are sorted newest first."""
-    return heapq.merge(*tables, key=itemgetter("Time"), reverse=True)
+    return heapq.merge(*tables, key=itemgetter(field), reverse=True)
 
 
 def count_needed_rows(args: Arguments) -> int:
@@ -47,7 +47,7 @@ def print_timeline(
     if is_one_key:
         gaps = _list_gaps_of_key(rows, gaps, oldest or reader.start)
     gaps = [{"Type": "gap", "Time": gap["EndTime"], **gap} for gap in gaps]
-    rows = list(merge(rows, gaps))
+    rows = list(merge(rows, gaps, field="Time"))
     if is_json(args):
         print_json({"Node": reader.agent, "Start": reader.start, "More": bool(oldest), "Rows": rows})
         return

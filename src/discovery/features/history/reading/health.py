@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from discovery.features.history.records import SECOND
-from discovery.features.history.schema import MAX_ROWS, REGISTERED, HealthPeriod, HistoryRequest
+from discovery.features.history.schema import CHECK_STATE, MAX_ROWS, REGISTERED, HealthPeriod, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -29,19 +29,24 @@ _STEPS_PER_CHECK: Final = 1_000_000
 _ADVICE: Final = "Select a shorter one, or one instance."
 
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
-_STATE: Final = "iif(check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*', 'maintenance', status)"
 # The plus signs make SQLite use the index of service and end.
+# The checks of an instance that has moved to this service have the former name until they are registered again.
 _STATEMENT: Final = f"""
 WITH registrations AS MATERIALIZED (
-    SELECT node_key, node, service, service_id, time, ended,
+    SELECT node_key, service_id_key, node, service, service_id, time, ended,
         lag(ended) OVER (PARTITION BY item ORDER BY id) AS previous_end
     FROM catalog
     WHERE service_key = :service AND {_IN_PERIOD} AND :node IN ('', +node_key) AND :service_id IN ('', +service_id_key)
-), problems AS (
-    SELECT node, service, service_id, {_STATE} AS state, time, ended FROM checks
-    WHERE service_key IN (:service, '') AND {_IN_PERIOD} AND status != 'passing'
+), names AS (
+    SELECT :service UNION SELECT '' UNION
+    SELECT service_key FROM catalog
+    WHERE +action = 'deleted' AND service_id_key IN (SELECT service_id_key FROM registrations)
         AND +node_key IN (SELECT node_key FROM registrations)
-        AND (+service_id_key = '' OR +service_key != '' AND :service_id IN ('', +service_id_key))
+), problems AS (
+    SELECT node, service, service_id, {CHECK_STATE} AS state, time, ended FROM checks
+    WHERE service_key IN names AND {_IN_PERIOD} AND state IS NOT NULL
+        AND +node_key IN (SELECT node_key FROM registrations)
+        AND (+service_id_key = '' OR (+node_key, +service_id_key) IN (SELECT node_key, service_id_key FROM registrations))
     UNION ALL
     SELECT node, service, service_id, 'deregistered', previous_end, time FROM registrations WHERE previous_end < time
 ), periods AS (

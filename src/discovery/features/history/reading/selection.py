@@ -34,8 +34,10 @@ def format_time(column: str) -> str:
     return f"strftime('%Y-%m-%dT%H:%M:%S', {column} / 1000000, 'unixepoch') || printf('.%06dZ', {column} % 1000000)"
 
 
-def _build_key_row(time: str, index: int, action: str, key: str, flags: str, hex_value: str, after_gap: int) -> schema.KeyVersion:
-    return schema.KeyVersion(time, index, action, key, int(flags), bytes.fromhex(hex_value) or None, bool(after_gap))
+def _build_key_row(
+    time: str, sequence: int, index: int, action: str, key: str, flags: str, hex_value: str, after_gap: int
+) -> schema.KeyVersion:
+    return schema.KeyVersion(time, sequence, index, action, key, int(flags), bytes.fromhex(hex_value) or None, bool(after_gap))
 
 
 def _build_gap(start: str, end: str, reason: str, tables: str) -> schema.HistoryGap:
@@ -52,7 +54,7 @@ class Table(NamedTuple):
 
 
 _CATALOG_NAMES: Final = "node, service, service_id"
-_CHANGE: Final = f"{format_time('time')}, state_index, action"
+_CHANGE: Final = f"{format_time('time')}, time + clock_offset, state_index, action"
 _PERIOD: Final = f"{format_time('start_time')}, {format_time('end_time')}"
 _OLDER_INDEX: Final = (
     "(SELECT state_index FROM kv AS older WHERE older.key = kv.key AND older.id < kv.id ORDER BY id DESC LIMIT 1)"

@@ -195,7 +195,7 @@ class ServerSource(ChangeSource):
 
 def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:
     rows = r.CatalogRows()
-    for transition in transitions:
+    for transition in (part for whole in transitions for part in _split_move(whole)):
         old, new = transition.old, transition.new
         action = r.CREATED if old is None else r.DELETED if new is None else r.MODIFIED
         row, changed_at = new or old, _parse_time(transition.time)
@@ -208,6 +208,14 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
             rows.catalog.append(_describe_registration(transition.node, row, action, index, changed_at))
         yield
     return rows
+
+
+def _split_move(transition: Transition) -> Sequence[Transition]:
+    """Return a move to another service as a deletion and a creation, because a token may read only one of the services."""
+    rows = (transition.old, transition.new)
+    names = {row.service for row in rows if isinstance(row, NodeService)}
+    names |= {row.service_name for row in rows if isinstance(row, HealthCheck)}
+    return (replace(transition, new=None), replace(transition, old=None)) if len(names) > 1 else (transition,)
 
 
 def _describe_state(

@@ -4,6 +4,7 @@ Changes are stored in one transaction with the position after them, so each is s
 rows, and only differences are added. That can be repeated, so it may take several transactions.
 """
 
+import heapq
 import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from discovery.features.history import records as r
 from discovery.features.history import tables
 from discovery.telemetry import fields
 
+from .clock import RowClock
 from .limits import Limits
 
 _log = logging.getLogger(__name__)
@@ -28,9 +30,6 @@ _PART_POSITIONS: Final = "positions of parts"
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_GAPS: Final = 5_000
-_LIVE_DELAY: Final = 1_200_000
-"""Time after the start of a change's second within which the recorder's own clock is more exact."""
-_CLOCK_JUMP: Final = 60 * r.SECOND
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -58,8 +57,7 @@ class Writer:
         self.new_gaps: list[r.Gap] = []
         """Gaps that were added, apart from those of the limits. The caller empties it."""
         self._has_reported_limit = False
-        last_time = "SELECT coalesce((SELECT time FROM {} ORDER BY id DESC LIMIT 1), 0)"
-        self._last_times = {table: connection.execute(last_time.format(table)).fetchone()[0] for table in r.TABLES}
+        self._clock = RowClock(connection)
 
     def read_position(self, names: Sequence[str]) -> Position | None:
         """Return how far these tables have been recorded, or None if they never have."""
@@ -104,8 +102,8 @@ class Writer:
         """Add the transitions after `previous`, and the differences to the state of the reply."""
         now = progress.now
         with self._transaction():
-            self._add_rows(r.CHECKS, reply.changes.checks, now)
-            self._add_rows(r.CATALOG, reply.changes.catalog, now)
+            changes: list[r.Row] = list(heapq.merge(reply.changes.catalog, reply.changes.checks, key=lambda row: row.state_index))
+            self._insert(self._clock.stamp(changes, now))
             self._advance(CATALOG_TABLES, progress)
         if reply.state is None:
             return
@@ -115,8 +113,7 @@ class Writer:
             # The servers have the recorded index, but it belongs to another state.
             with self._transaction():
                 self._add_gap(r.Gap(start_time=previous.time, end_time=now, reason=r.Reason.SNAPSHOT, tables=r.TABLES))
-        self._add_differences(r.CATALOG, catalog, now)
-        self._add_differences(r.CHECKS, checks, now)
+        self._add_differences([*catalog, *checks], now)
 
     # --- Keys ---
 
@@ -147,7 +144,7 @@ class Writer:
                 versions.append(_link(row, known))
         start = self.read_part_positions().get(part) if part else self.read_position(KEY_TABLES)
         with self._transaction():
-            self._add_rows(r.KV, versions, progress.now)
+            self._insert(self._clock.stamp(versions, progress.now))
             self._advance(KEY_TABLES, progress, part)
             if has_skipped and start is not None:
                 gap = _describe_key_gap(start, progress.now, r.Reason.OVERWRITTEN)
@@ -170,7 +167,7 @@ class Writer:
         end = page.next_key.encode() or prefix.encode() + b"\xff"
         differences = self._compare(r.KV, page.rows, page.index, "key >= ? AND key < CAST(? AS TEXT)", start, end)
         served = [row for row in differences if isinstance(row, r.KeyRow) and not row.key.startswith(tuple(page.excluded))]
-        self._add_differences(r.KV, served, now)
+        self._add_differences(served, now)
 
     # --- All tables ---
 
@@ -184,35 +181,25 @@ class Writer:
                 deleted.append(_describe_deletion(known, index))
             elif _summarize(row) == _summarize(known):
                 del found[known.item]
+            elif not isinstance(row, r.KeyRow) and row.service != known.service:
+                # A token that may read only the former service must see the end.
+                deleted.append(_describe_deletion(known, index))
             elif isinstance(row, r.CheckRow):
                 found[known.item] = replace(row, old_status=known.status)
         return [*deleted, *found.values()]
 
-    def _add_differences(self, table: str, rows: Sequence[r.Row], now: int) -> None:
-        for chunk in _divide(rows):
+    def _add_differences(self, rows: Sequence[r.Row], now: int) -> None:
+        for chunk in _divide(self._clock.stamp(rows, now, is_one_change=True)):
             with self._transaction():
-                self._add_rows(table, chunk, now)
+                self._insert(chunk)
 
-    def _add_rows(self, table: str, rows: Sequence[r.Row], now: int) -> None:
-        for chunk in _divide(self._refine_times(table, rows, now)):
-            self._make_space(sum(map(tables.estimate_bytes, chunk)))
-            tables.insert(self._connection, table, chunk)
+    def _insert(self, rows: Sequence[r.Row]) -> None:
+        for table, kind in tables.ROW_TYPES.items():
+            for chunk in _divide(row for row in rows if isinstance(row, kind)):
+                self._make_space(sum(map(tables.estimate_bytes, chunk)))
+                tables.insert(self._connection, table, chunk)
         if rows:
             self._make_space(0)
-
-    def _refine_times(self, table: str, rows: Sequence[r.Row], now: int) -> list[r.Row]:
-        """Return the rows with times that grow strictly, so that an order by time is that of the changes."""
-        times, following = [], now
-        for row in reversed(rows):
-            if row.time:
-                following = now if now < row.time + _LIVE_DELAY else row.time
-            times.append(following)
-        last = self._last_times[table] if self._last_times[table] < now + _CLOCK_JUMP else 0
-        refined = []
-        for row, time in zip(rows, reversed(times), strict=True):
-            last = self._last_times[table] = max(last + 1, time)
-            refined.append(replace(row, time=last))
-        return refined
 
     def _make_space(self, new_bytes: int) -> None:
         while gap := self.limits.remove_excess(new_bytes):

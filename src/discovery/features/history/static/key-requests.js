@@ -28,12 +28,12 @@ export function useVersions(key, until, cursor) {
   const head = usePoll(toTarget("kv", { key, limit: 1, keys: "", optional: "" }));
   const { Node: agent, Recorded: isRecorded, Rows: [newest] = [], StoppedSeconds: stopped } = head.data ?? {};
   const isOff = head.data && (!agent || (!isRecorded && !newest));
-  const changes = until || cursor ? [] : [newest?.Index, stopped === undefined];
+  const changes = until || cursor ? [] : [newest?.Sequence, stopped === undefined];
   const name = agent && !isOff ? JSON.stringify([key, until, cursor, ...changes]) : "";
   const query = useLoad(name, (signal) => readPage(key, cursor ? undefined : agent, until, cursor, signal));
   // The previous page stays while the next one is read.
   const latest = useRef(undefined);
   const page = (latest.current = query.data ?? latest.current);
   if (isOff) return { ...head, data: { ...head.data, isEmpty: true } };
-  return { ...(head.error ? head : query), data: page && { ...page, isNewest: page.Rows[0]?.Index === newest?.Index } };
+  return { ...(head.error ? head : query), data: page && { ...page, isNewest: page.Rows[0]?.Sequence === newest?.Sequence } };
 }

@@ -75,7 +75,7 @@ function Details({ version, previous, isPresent, onRollBack }) {
 function Version({ version, older, isPresent, isOpen, onToggle, onRollBack }) {
   // After a gap, the older version may not be the value that was deleted.
   const previous = version.AfterGap && !exists(version) ? undefined : older;
-  const excerpt = useMemo(() => findExcerpt(version, previous), [version.Index, previous?.Index]);
+  const excerpt = useMemo(() => findExcerpt(version, previous), [version.Sequence, previous?.Sequence]);
   return html`
     <li>
       <button class="version" aria-expanded=${isOpen} onClick=${onToggle}>
@@ -99,14 +99,14 @@ function Versions({ page, entry, params, onRollBack }) {
   const isPresent = (row) =>
     isNewest && row === rows[0] && entry?.Flags === row.Flags && entry.Value === row.Value && exists(row);
   function renderVersion(version, position) {
-    const isOpen = params.get("version") === String(version.Index);
-    const toggle = () => setParams({ version: isOpen ? "" : String(version.Index), ...pin(isOpen) });
+    const isOpen = params.get("version") === String(version.Sequence);
+    const toggle = () => setParams({ version: isOpen ? "" : String(version.Sequence), ...pin(isOpen) });
     const next = rows[position + 1] ?? older;
     const since = next?.Time ?? page.Start;
     const hasOwnGap = version.AfterGap && !gaps.some((gap) => since < gap.EndTime && gap.EndTime <= version.Time);
     return html`
       ${gapsBefore.get(version)?.map(renderGap)}
-      <${Version} key=${version.Index} version=${version} older=${next} isPresent=${isPresent(version)}
+      <${Version} key=${version.Sequence} version=${version} older=${next} isPresent=${isPresent(version)}
         isOpen=${isOpen} onToggle=${toggle} onRollBack=${onRollBack} />
       ${hasOwnGap && renderGap({ StartTime: since, EndTime: version.Time, Reason: "overwritten" })}`;
   }

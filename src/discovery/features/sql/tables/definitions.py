@@ -57,12 +57,12 @@ def _read_ranges(client: Client) -> list[Record]:
     return ranges
 
 
-def _read_gaps(client: Client) -> list[Record]:
-    """Return all gaps. They are few, and the last one may have grown."""
+def read_gaps(client: Client, agent: str = "") -> list[Record]:
+    """Return all gaps of `agent`, or of any history. They are few, and the last one may have grown."""
     gaps: list[Record] = []
     page: Record = {"Cursor": "", "More": True}
     while page["More"]:
-        page = client.get("/v1/history/gaps", {"after": page["Cursor"] or True}).json()
+        page = client.get("/v1/history/gaps", {"after": page["Cursor"] or True, "agent": agent, "limit": 10_000}).json()
         gaps = page["Rows"] if page["Reset"] else gaps + page["Rows"]
     return gaps
 
@@ -125,6 +125,7 @@ _KV: Final = Table(list_columns(
 # fmt: on
 
 STATUS_TABLE: Final = "sql_status"
+FAILURE_TABLE: Final = "failure_history"
 
 TABLES: Final[Mapping[str, Table]] = {
     **CATALOG_TABLES,
@@ -193,6 +194,7 @@ TABLES: Final[Mapping[str, Table]] = {
     "check_history": _define(
         None,
         time=_time("Time"),
+        sequence=_index("Sequence"),
         index=_index("Index"),
         node=_text("Node"),
         service=_text_or_null("ServiceName"),
@@ -206,6 +208,7 @@ TABLES: Final[Mapping[str, Table]] = {
     "catalog_history": _define(
         None,
         time=_time("Time"),
+        sequence=_index("Sequence"),
         index=_index("Index"),
         kind=_text("Kind"),
         action=_text("Action"),
@@ -214,9 +217,13 @@ TABLES: Final[Mapping[str, Table]] = {
         service_id=_text_or_null("ServiceID"),
     ),
     "kv_history": _define(
-        None, time=_time("Time"), index=_index("Index"), key=_text("Key"), action=_text("Action"), value=(_TEXT, _decode_text)
+        None, time=_time("Time"), sequence=_index("Sequence"), index=_index("Index"), key=_text("Key"), action=_text("Action"), value=(_TEXT, _decode_text)
     ),
-    "history_gaps": _define(_read_gaps, start_time=_time("StartTime"), end_time=_time("EndTime"), reason=_text("Reason")),
+    FAILURE_TABLE: Table(
+        list_columns(start_time=_TIME, end_time=_TIME, sequence=_INT8, node=_TEXT, service=_TEXT, service_id=_TEXT)
+        + list_columns(status=_TEXT, next_status=_TEXT, has_gap=SqlType.BOOL)
+    ),
+    "history_gaps": _define(read_gaps, start_time=_time("StartTime"), end_time=_time("EndTime"), reason=_text("Reason")),
     STATUS_TABLE: Table(list_columns(index=_INT8, age_seconds=SqlType.FLOAT8, connected=SqlType.BOOL)),
 }
 

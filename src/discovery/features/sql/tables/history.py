@@ -29,10 +29,12 @@ HISTORY_TABLES: Final = {
 }
 
 # Like the history itself, the table retains the row with the state that an item had at the start.
+# After the clock was set back, a deletion must remain as long as the rows before it.
 _DELETE_EXPIRED: Final = """
     DELETE FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP AND rowid IN (
         SELECT rowid FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP
-        QUALIFY action = 'deleted' OR time < max(time) OVER (PARTITION BY {item})
+        QUALIFY sequence < max(sequence) OVER (PARTITION BY {item}) OR action = 'deleted'
+            AND sequence < ALL (SELECT min(sequence) FROM {name} WHERE time > $1::TIMESTAMPTZ::TIMESTAMP HAVING count(*) > 0)
     )"""
 
 
@@ -46,6 +48,8 @@ class HistoryCopy:
         self._source = HISTORY_TABLES[name]
         self._lock = threading.Lock()
         self._cursor = ""
+        self.agent = self.start = ""
+        """Agent whose history was read last, and the time from which that has all rows."""
         self._removed_rows = 0
         self._complete_time = 0.0
         self._invalid = threading.Event()
@@ -93,7 +97,7 @@ class HistoryCopy:
                 connection.load(self._name, self._table.to_rows(page["Rows"]))
             if page["Start"]:
                 self._remove_before(page["Start"])
-        self._cursor = page["Cursor"]
+        self._cursor, self.agent, self.start = page["Cursor"], page.get("Node", ""), page["Start"]
         stopped_seconds: int | None = page.get("StoppedSeconds")
         self._complete_time = time.monotonic() - (stopped_seconds or 0)
         return stopped_seconds

@@ -13,7 +13,8 @@ from ..engine import Connection, Database
 from ..errors import SqlError, State
 from ..results import Row
 from .catalog_copy import CatalogCopy
-from .definitions import CATALOG_TABLES, STATUS_TABLE, TABLES
+from .definitions import CATALOG_TABLES, FAILURE_TABLE, STATUS_TABLE, TABLES
+from .failures import FailureTable
 from .history import HISTORY_TABLES, HistoryCopy
 from .listeners import CATALOG_KINDS, KEY_KINDS, Listeners, parse_channel
 from .reading import request_errors
@@ -41,6 +42,7 @@ class Instance:
         reader = client._replace(scope={**client.scope, "consistent": True}) if follows else client
         self._catalog = CatalogCopy(self.database.connect(), reader)
         self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_TABLES}
+        self._failures = FailureTable(self.database.connect(), self._histories["check_history"], self._histories["catalog_history"])
         self._listeners = Listeners()
         self._streams: dict[tuple[str, ...], ChangeStream] = {}
         self._range_streams: dict[str, ChangeStream] = {}
@@ -50,7 +52,7 @@ class Instance:
         self._reads = threading.Semaphore(MAX_READS)
         self._is_closed = False
         connection = self.database.connect()
-        for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_TABLES.keys():
+        for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_TABLES.keys() - {FAILURE_TABLE}:
             connection.create_table(name, TABLES[name].columns)
         connection.close()
 
@@ -106,6 +108,7 @@ class Instance:
             if self.last_use_time > oldest_time:
                 return
             self._catalog.clear()
+            self._failures.clear()
             for history in self._histories.values():
                 history.clear()
             for kinds in [kinds for kinds in self._streams if not self._listeners.has_any(kinds)]:
@@ -129,11 +132,11 @@ class Instance:
         private_rows: dict[str, list[Row]] = {}
         warnings = []
         for name in names:
-            table = TABLES[name]
+            table, history = TABLES[name], self._failures if name == FAILURE_TABLE else self._histories.get(name)
             with request_errors(f"read the table {name}"):
                 if table.read is not None:
                     private_rows[name] = list(table.to_rows(table.read(client)))
-                elif name in self._histories and (age := self._histories[name].refresh(client)) is not None:
+                elif history and (age := history.refresh(client)) is not None:
                     warnings.append(f"the history is stopped or unreachable: {name} is {age:.0f} s old")
         if any(name in CATALOG_TABLES or name == STATUS_TABLE for name in names):
             with request_errors("read the catalog"):

@@ -1,0 +1,56 @@
+"""Times and order of the rows of the history.
+
+The order is that of `time + clock_offset`, which clients get as `Sequence`. Indexes are no order, because a restore brings old
+ones back. A counter would tell a client how many rows are hidden from it, and would put the keys after all checks when the
+recorder catches up, because it reads them separately.
+"""
+
+import sqlite3
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.history import records as r
+
+_LIVE_DELAY: Final = 1_200_000
+"""Time after the start of a change's second within which the recorder's own clock is more exact."""
+_CLOCK_JUMP: Final = 60 * r.SECOND
+"""Step back of the clock from which times go back too. After a smaller one, they wait for the clock."""
+
+
+class RowClock:
+    """Clock that continues after the newest rows of a file. Its methods block, and raise `sqlite3.Error`."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        newest = "SELECT time + clock_offset, clock_offset FROM {} ORDER BY id DESC LIMIT 1"
+        checks, catalog, keys = (connection.execute(newest.format(table)).fetchone() or (0, 0) for table in r.TABLES)
+        self._offset: int = max(checks[1], catalog[1], keys[1])
+        self._last: dict[bool, int] = {False: max(checks[0], catalog[0]), True: keys[0]}
+        """Last sequence, by whether it is that of the keys."""
+
+    def stamp(self, rows: Sequence[r.Row], now: int, *, is_one_change: bool = False) -> list[r.Row]:
+        """Return new rows, either of keys or of checks and catalog, with their times. They must be in the order of the changes.
+
+        Checks and registrations with the same index get the same time, so that no state between them appears to have existed.
+        """
+        if not rows:
+            return []
+        times, following = [], now
+        for row in reversed(rows):
+            if row.time:
+                following = now if now < row.time + _LIVE_DELAY else row.time
+            times.append(following)
+        newest = max(self._last.values())
+        if newest - self._offset >= now + _CLOCK_JUMP:
+            self._offset = newest + 1 - min(times)
+            # A start in the future would make readers drop all rows until then.
+            self._connection.execute("UPDATE totals SET complete_since = min(complete_since, ?)", [now])
+        is_key = isinstance(rows[0], r.KeyRow)
+        stamped: list[r.Row] = []
+        for row, time in zip(rows, reversed(times), strict=True):
+            if is_key or not stamped or not (is_one_change or row.state_index == stamped[-1].state_index):
+                self._last[is_key] = max(self._last[is_key] + 1, time + self._offset, newest + 1 if time == now else 0)
+            stamped.append(replace(row, time=self._last[is_key] - self._offset, clock_offset=self._offset))
+        return stamped
