@@ -148,7 +148,7 @@ def write_history(path: Path, count: int) -> None:
 
     def build_row(number: int) -> records.CheckRow:
         old, new = ("passing", "critical") if number // 1000 % 2 else ("critical", "passing")
-        names = {"node": f"node-{number % 1000}", "service": "web", "service_id": "web", "check_id": "http"}
+        names: dict[str, Any] = {"node": f"node-{number % 1000}", "service": "web", "service_id": "web", "check_id": "http"}
         moment = start + period * number // count
         return records.CheckRow(time=moment, state_index=number, action=records.MODIFIED, old_status=old, status=new, **names)
 

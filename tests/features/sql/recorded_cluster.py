@@ -67,7 +67,9 @@ class RecordedCluster(StoreHarness):
             gap = r.Gap(start_time=min(old.time, self.now), end_time=self.now, reason=r.Reason(catalog.loss), tables=r.TABLES)
         writer.add_catalog(catalog, Progress(Position(catalog.index, self.now), self.now, gap), old)
         old = writer.read_position(KEY_TABLES)
-        keys = self._run(self._source.read_keys(r.KeyChangesRequest(min_query_index=old.index if old else 0, prefixes=["config/"])))
+        keys = self._run(
+            self._source.read_keys(r.KeyChangesRequest(min_query_index=old.index if old else 0, prefixes=["config/"]))
+        )
         if keys.loss:
             request = r.KeyValuesRequest(prefix="config/")
             writer.compare_keys(request, self._run(self._source.list_keys(request)), self.now)

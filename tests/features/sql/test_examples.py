@@ -145,7 +145,7 @@ def run_panel(connection: Connection, title: str, services: str = SERVICE_VARIAB
 
 
 def expand_panel(title: str, services: str) -> str:
-    """Return the query of a panel for the last three hours. Source of the expansions: Grafana's documentation of the data source."""
+    """Return the query of a panel for the last three hours. Source of the macros: Grafana's documentation of the data source."""
     start, end = (f"'{time:%Y-%m-%dT%H:%M:%S}Z'" for time in (ago(180), NOW))
     text = PANELS[title]
     for macro, expansion in {

@@ -100,7 +100,10 @@ def test_failures_end_with_their_node_or_the_restore(tables: Tables) -> None:
 def test_changes_of_checks_include_that_by_the_restore(tables: Tables) -> None:
     counts = {150: 3, 120: 1, 90: 3, 60: 1, 30: 2}
     assert show(tables, "Changes of checks") == [(ago(start).timestamp(), count) for start, count in counts.items()]
-    assert show(tables, "Checks that change often") == [("db1", "db", "tcp", 4, ago(50)), ("old1", None, "serfHealth", 3, ago(19))]
+    assert show(tables, "Checks that change often") == [
+        ("db1", "db", "tcp", 4, ago(50)),
+        ("old1", None, "serfHealth", 3, ago(19)),
+    ]
 
 
 def test_restore_is_the_only_gap(tables: Tables) -> None:

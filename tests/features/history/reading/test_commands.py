@@ -12,6 +12,7 @@ import pytest
 from discovery.cli.client import Params
 from discovery.features.history.commands import rollback
 from discovery.features.history.commands.reader import Reader, Row
+from discovery.features.history.commands.timeline import merge
 from tests.cli.programs import Result, run_in_process
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
 
@@ -136,6 +137,12 @@ def test_rollback_keeps_a_change_during_the_review(
     assert "In a script, set -yes" in run(agent, "kv", "rollback", key).err
     assert "changed the key meanwhile" in run(agent, "kv", "rollback", key, stdin=SlowOperator()).err
     assert agent.get(key) == b"other"
+
+
+def test_tables_are_merged_in_the_order_of_events() -> None:
+    """The clock was set back before the key changed."""
+    check, key = {"Time": "2999", "Sequence": 1}, {"Time": "2030", "Sequence": 2}
+    assert list(merge([check], [key])) == [key, check]
 
 
 def test_rollback_works_after_the_clock_was_set_back(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -170,8 +170,8 @@ async def test_values_and_names_are_returned_exactly(rig: Rig) -> None:
     assert reply.recorded
     assert msgspec.json.decode(reply.rows) == [
         {
-            "Time": "1970-01-01T00:00:00.000001Z", "Sequence": 1, "Index": 1, "Action": "modified", "Key": key, "Flags": 2**64 - 1,
-            "Value": base64.b64encode(value).decode(), "AfterGap": True,
+            "Time": "1970-01-01T00:00:00.000001Z", "Sequence": 1, "Index": 1, "Action": "modified", "Key": key,
+            "Flags": 2**64 - 1, "Value": base64.b64encode(value).decode(), "AfterGap": True,
         }
     ]  # fmt: skip
     assert await rig.list_pages(KV, prefix="config/%_") == [[2, 1]]

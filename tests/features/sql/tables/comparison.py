@@ -227,14 +227,18 @@ class _HttpTables:
         """Return the failures that last, from the newest row of each check and instance."""
 
         def list_present(table: str, name: str) -> list[Record]:
-            rows = sorted((row for _, row in self._list_history(table)), key=lambda row: (row["Sequence"], row["Action"] != "deleted"))
+            rows = sorted(
+                (row for _, row in self._list_history(table)), key=lambda row: (row["Sequence"], row["Action"] != "deleted")
+            )
             newest = {(row["Node"].lower(), row[name].lower()): row for row in rows}
             return [row for row in newest.values() if row["Action"] != "deleted"]
 
         checks = list_present("checks", "CheckID")
         for row in list_present("catalog", "ServiceID"):
             node, instance = row["Node"].lower(), row["ServiceID"].lower()
-            own = {each["Status"] for each in checks if each["Node"].lower() == node and each["ServiceID"].lower() in ("", instance)}
+            own = {
+                each["Status"] for each in checks if each["Node"].lower() == node and each["ServiceID"].lower() in ("", instance)
+            }
             if instance and (problems := own & {"critical", "warning"}):
                 yield [node, row["ServiceName"], instance, min(problems)]
 

@@ -4,16 +4,20 @@ import random
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
 from discovery.features.history.records import SECOND
+from discovery.features.sql.engine import Database
 from discovery.features.sql.errors import SqlError
-from discovery.features.sql.tables import failures
+from discovery.features.sql.tables import TABLES, failures
+from discovery.features.sql.tables.history import NEVER
 from tests.features.history.reading.test_reader import ALL_NODES, identify
 from tests.state.store_helpers import check, serf, service
 
 from ..recorded_cluster import RETENTION_SECONDS, RecordedCluster, Tables, run_cluster
+from ..test_examples import ago, expand_panel, run
 
 START = datetime(2030, 1, 31, tzinfo=UTC)
 NODES, IDS, SERVICES = ("n1", "n2", "n3"), ("a", "b"), ("web", "db")
@@ -51,7 +55,7 @@ class Script:
 
     def __init__(self, cluster: RecordedCluster, seed: int, *, sets_clock_back: bool) -> None:
         self.cluster, self._random, self._sets_clock_back = cluster, random.Random(seed), sets_clock_back
-        self._state = self._backup = State({}, {})
+        self._state, self._backup = State({}, {}), State({}, {})
         self.moments: list[tuple[datetime, State]] = []
         self.second = 0
         cluster.set_time(START)
@@ -141,6 +145,7 @@ def perform(cluster: RecordedCluster, second: float, action: Callable[..., objec
 def test_periods_equal_the_model(cluster: RecordedCluster, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Odd seeds set the clock back, and even ones let rows expire."""
     monkeypatch.setattr(failures, "_MIN_REMOVED_ROWS", 20)
+    monkeypatch.setattr(failures, "_SLICE_ROWS", 100)
     script = Script(cluster, seed, sets_clock_back=bool(seed % 2))
     readers: dict[Tables, IsReadable] = {
         Tables(cluster): lambda _node, _service: True,
@@ -230,6 +235,13 @@ def test_sequence_is_the_order_whatever_the_clock_does(cluster: RecordedCluster,
     assert "".join(subject for (subject,) in Tables(cluster).query(ALL_CHANGES)) == "987654" + "4568" + "9"
 
 
+def test_deletion_after_the_clock_was_set_back_ends_its_period(cluster: RecordedCluster) -> None:
+    """Its time is the lowest of the history, which the copies take for the start."""
+    perform(cluster, 0, cluster.register, service=service(), check=serf("critical"))
+    perform(cluster, -100, cluster.deregister, "n1")
+    assert Tables(cluster).query(PERIODS) == [("n1", "web", "web", "critical", at(0), at(0), "deregistered")]
+
+
 def test_history_continues_after_a_clock_that_was_far_ahead(cluster: RecordedCluster) -> None:
     year = 365 * 86_400
     perform(cluster, 0, cluster.register, service=service(), check=serf())
@@ -239,3 +251,33 @@ def test_history_continues_after_a_clock_that_was_far_ahead(cluster: RecordedClu
     for second, status in ((100, "passing"), (110, "critical"), (120, "passing")):
         perform(cluster, second, cluster.register, check=serf(status))
     assert ("n1", "web", "web", "critical", at(110), at(120), "passing") in Tables(cluster).query(PERIODS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("nodes", "instances", "owner"), [(1000, 1, "'web-0'"), (1, 1, "'web-0'"), (1000, 5, "NULL")])
+def test_million_transitions_fit_into_the_default_memory(nodes: int, instances: int, owner: str) -> None:
+    """The checks belong to an instance, or to a node with several. An instance of the engine has half of `sql.max_memory`."""
+    database = Database(512 << 20)
+    connection = database.connect()
+    for name in ("check_history", "catalog_history"):
+        connection.create_table(name, TABLES[name].columns)
+    common = f"i AS sequence, to_timestamp(i + 1)::TIMESTAMP AS time, 'node-with-a-long-name-' || i % {nodes} AS node"
+    connection.execute(f"""INSERT INTO catalog_history BY NAME SELECT {common}, 'created' AS action, 'service' AS kind,
+        'web' AS service, 'web-' || n AS service_id FROM range({nodes}) a(i), range({instances}) b(n)""")
+    add_checks = f"""INSERT INTO check_history BY NAME SELECT {common}, 'modified' AS action, {owner} AS service_id,
+        'check-with-a-long-name' AS check_id, if(i // {nodes} % 2 = 0, 'critical', 'passing') AS status,
+        repeat('output ', 10) AS output FROM range($1, $2) a(i)"""
+    copy = Mock(agent="", start="1970-01-01T00:00:00Z", refresh=lambda _client: None)
+    gap = {"StartTime": "1970-01-01T00:00:00Z", "EndTime": "1970-01-01T00:00:01Z", "Tables": ["checks"]}
+    client = Mock(get=lambda *_: Mock(json=lambda: {"Rows": [gap], "More": False, "Reset": False}))
+    table = failures.FailureTable(database.connect(), copy, copy)
+    for first, end, periods in ((0, 1_000_000, 500_000), (1_000_000, 1_000_001, 500_001), (NEVER, 0, 500_001)):
+        connection.execute(add_checks, [first, end])
+        copy.pop_first_new.return_value = first
+        table.refresh(client)
+        counts = connection.execute("SELECT count(*), count(*) FILTER (has_gap) FROM failure_history")
+        assert counts == [(periods * instances, instances)]
+    panel = expand_panel("Critical instances", "'*'").replace(f"{ago(180):%Y-%m-%dT%H:%M:%S}", "1970-01-06T00:00:00")
+    steps = run(connection, panel.replace(f"{ago(0):%Y-%m-%dT%H:%M:%S}", "1970-01-12T00:00:00"))
+    assert [count for _, count in steps] == [nodes * instances] * 6 * 48
+    database.close()

@@ -217,7 +217,13 @@ TABLES: Final[Mapping[str, Table]] = {
         service_id=_text_or_null("ServiceID"),
     ),
     "kv_history": _define(
-        None, time=_time("Time"), sequence=_index("Sequence"), index=_index("Index"), key=_text("Key"), action=_text("Action"), value=(_TEXT, _decode_text)
+        None,
+        time=_time("Time"),
+        sequence=_index("Sequence"),
+        index=_index("Index"),
+        key=_text("Key"),
+        action=_text("Action"),
+        value=(_TEXT, _decode_text),
     ),
     FAILURE_TABLE: Table(
         list_columns(start_time=_TIME, end_time=_TIME, sequence=_INT8, node=_TEXT, service=_TEXT, service_id=_TEXT)

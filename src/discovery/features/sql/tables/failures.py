@@ -1,9 +1,12 @@
 """The table `failure_history`, which the engine derives from the token's copies of `check_history` and `catalog_history`.
 
-It needs no permissions of its own, and costs the recorder nothing. Only the nodes whose rows have changed are derived again.
+It needs no permissions of its own, and costs the recorder nothing. New rows are applied in slices of their sequence. A slice
+begins with the last earlier row of each check and instance, and continues the periods that were open then.
 """
 
 import threading
+from contextlib import suppress
+from itertools import pairwise
 from typing import Final
 
 from discovery.cli.client import Client, RequestError
@@ -11,95 +14,119 @@ from discovery.features.history.records import CATALOG, CHECKS
 from discovery.features.history.schema import CHECK_STATE
 
 from ..engine import Connection
+from ..errors import SqlError
 from ..types import SqlType
 from .definitions import FAILURE_TABLE, TABLES, list_columns, read_gaps
-from .history import HistoryCopy
+from .history import NEVER, HistoryCopy
 
-_BATCH_ROWS: Final = 100_000
-"""Rows of the copies that are derived together, unless one node has more. This bounds the memory for sorting."""
+_SLICE_ROWS: Final = 100_000
+"""Rows of a slice, which bound the memory for sorting. A row of a node's check counts once for each instance."""
 _MIN_REMOVED_ROWS: Final = 200_000
-"""Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
+"""Number of deleted rows from which the tables are rewritten. In memory, DuckDB does not free them by itself."""
 
-_PRIVATE_TABLES: Final = {
-    "_failures": TABLES[FAILURE_TABLE].columns,
-    "_failure_nodes": list_columns(node_key=SqlType.TEXT, digest=SqlType.TEXT),
-    "_failure_gaps": list_columns(start_time=SqlType.TIMESTAMPTZ, end_time=SqlType.TIMESTAMPTZ),
-    "_failure_start": list_columns(time=SqlType.TIMESTAMPTZ),
-}
+_GAP_COLUMNS: Final = list_columns(start_time=SqlType.TIMESTAMPTZ, end_time=SqlType.TIMESTAMPTZ)
+# Periods have no texts, because a node with many instances multiplies them. An owner is an instance under one service name.
+_CREATE_TABLES: Final = """
+    CREATE OR REPLACE TABLE _failures (
+        owner UHUGEINT, sequence BIGINT, end_sequence BIGINT, start_time TIMESTAMP, end_time TIMESTAMP,
+        rank TINYINT, next_rank TINYINT, is_found BOOLEAN
+    );
+    CREATE OR REPLACE TABLE _failure_owners (owner UHUGEINT, node VARCHAR, service VARCHAR, service_id VARCHAR)"""
+_REWRITE_TABLES: Final = """
+    CREATE OR REPLACE TABLE _failures AS SELECT * FROM _failures;
+    CREATE OR REPLACE TABLE _failure_owners AS SELECT * FROM _failure_owners SEMI JOIN _failures USING (owner)"""
+_STATUSES: Final = "['deregistered', 'passing', 'warning', 'critical', 'maintenance']"
+"""Names of the ranks from 1."""
 # Before the start, the copies have only the last row of each check, which does not tell the status of an instance.
-_VIEW: Final = """
-    SELECT f.* REPLACE (
-        greatest(f.start_time, s.time) AS start_time,
-        f.has_gap OR f.start_time <= s.time OR EXISTS (
-            SELECT 1 FROM _failure_gaps g WHERE g.end_time >= f.start_time AND g.start_time <= coalesce(f.end_time, 'infinity')
-        ) AS has_gap
-    )
-    FROM _failures f, _failure_start s WHERE coalesce(f.end_time, 'infinity') > s.time"""
+# The gaps are a list, because a join with them would sort all periods in memory.
+_VIEW: Final = f"""
+    SELECT greatest(f.start_time, s.time) AS start_time, f.end_time, sequence, node, service, service_id,
+        {_STATUSES}[rank] AS status, {_STATUSES}[next_rank] AS next_status,
+        is_found OR f.start_time <= s.time OR len(list_filter(
+            gaps, lambda g: g.end_time >= f.start_time AND g.start_time <= coalesce(f.end_time, 'infinity')
+        )) > 0 AS has_gap
+    FROM _failures f JOIN _failure_owners USING (owner), _failure_start s,
+        (SELECT coalesce(list(gap), []) AS gaps FROM _failure_gaps gap)"""
 
-_FIND_CHANGED_NODES: Final = f"""
-    CREATE OR REPLACE TEMPORARY TABLE _changed_nodes AS
-    WITH present AS (
-        SELECT lower(node) AS node_key, sum(rows) AS rows, sum(digest)::VARCHAR AS digest FROM (
-            SELECT node, count(*) AS rows, sum(hash(sequence, service)) AS digest FROM check_history GROUP BY node
-            UNION ALL
-            SELECT node, count(*), sum(hash(service, sequence, kind)) FROM catalog_history GROUP BY node
-        ) GROUP BY 1
+_FIND_SLICE_ENDS: Final = """
+    WITH sizes AS (SELECT lower(node) AS node_key, count(DISTINCT service_id) AS size FROM catalog_history GROUP BY 1),
+    new AS (
+        SELECT sequence, if(service_id IS NULL, greatest(size, 1), 1) AS size
+        FROM check_history LEFT JOIN sizes ON node_key = lower(node) WHERE sequence > $1
+        UNION ALL
+        SELECT sequence, 1 FROM catalog_history WHERE sequence > $1
     )
-    SELECT node_key, present.digest, coalesce(sum(rows) OVER (ORDER BY node_key), 0) // {_BATCH_ROWS} AS batch
-    FROM present FULL JOIN _failure_nodes known USING (node_key) WHERE present.digest IS DISTINCT FROM known.digest"""
+    SELECT max(sequence) FROM (SELECT sequence, sum(size) OVER (ORDER BY sequence ROWS UNBOUNDED PRECEDING) AS total FROM new)
+    GROUP BY total // $2 ORDER BY 1"""
 
-# Each row of the copies adds a weight to its instances until the next row of its item. The sum then tells the worst state.
+# The next statements concern the slice after the sequence $1, up to $2.
+_NODES: Final = """(
+    SELECT lower(node) FROM check_history WHERE sequence > $1 AND sequence <= $2
+    UNION SELECT lower(node) FROM catalog_history WHERE sequence > $1 AND sequence <= $2
+)"""
+# An item that moves to another service is deleted and created in one change.
+_ORDER: Final = "2 * sequence + (action <> 'deleted')::INTEGER"
+_SPANS: Final = f"""
+    SELECT lower(node) AS node_key, lower(service_id) AS id_key, {{columns}}, action = 'found' AS is_found,
+        greatest(sequence, $1) AS first, time, lead(sequence) OVER item AS last, lead(time) OVER item AS end_time
+    FROM (
+        SELECT * FROM {{table}} WHERE sequence > $1 AND sequence <= $2
+        UNION ALL
+        SELECT * FROM {{table}} WHERE rowid IN (
+            SELECT arg_max(rowid, {_ORDER}) FROM {{table}} WHERE sequence <= $1 AND lower(node) IN {_NODES}
+            GROUP BY lower(node), lower({{item}})
+        )
+    )
+    WINDOW item AS (PARTITION BY lower(node), lower({{item}}) ORDER BY {_ORDER})
+    QUALIFY action <> 'deleted' AND {{condition}}"""
+_OWNER: Final = "md5_number(json_array(lower(node), service, lower(service_id))::VARCHAR)::UHUGEINT"
+_FIND_REGISTRATIONS: Final = "CREATE OR REPLACE TEMPORARY TABLE _registrations AS " + _SPANS.format(
+    table="catalog_history", item="service_id", columns=f"{_OWNER} AS owner, node, service, service_id", condition="id_key <> ''"
+)
+_ADD_OWNERS: Final = """
+    INSERT INTO _failure_owners SELECT DISTINCT ON (owner) owner, node, service, service_id
+    FROM _registrations ANTI JOIN _failure_owners USING (owner) ORDER BY first DESC"""
+_IS_AFFECTED: Final = f"""
+    coalesce(end_sequence, {NEVER}) > $1 AND owner IN (SELECT owner FROM _failure_owners WHERE lower(node) IN {_NODES})"""
+_FIND_OPEN: Final = f"CREATE OR REPLACE TEMPORARY TABLE _open AS SELECT * FROM _failures WHERE sequence <= $1 AND {_IS_AFFECTED}"
+
+# Each row adds a weight to its instances until the next row of its item. The sum then tells the worst state.
 _WARNING, _CRITICAL, _MAINTENANCE, _REGISTERED = (1 << bits for bits in (0, 20, 40, 60))
 _WEIGHT: Final = f"""CASE {CHECK_STATE}
     WHEN 'warning' THEN {_WARNING} WHEN 'critical' THEN {_CRITICAL} WHEN 'maintenance' THEN {_MAINTENANCE} END"""
-_STATUS: Final = f"""CASE WHEN {{0}} < {_REGISTERED} THEN 'deregistered'
-    WHEN {{0}} >= {_REGISTERED + _MAINTENANCE} THEN 'maintenance' WHEN {{0}} >= {_REGISTERED + _CRITICAL} THEN 'critical'
-    WHEN {{0}} >= {_REGISTERED + _WARNING} THEN 'warning' ELSE 'passing' END"""
-# An item that moves to another service is deleted and created in one change.
-_SPANS: Final = """
-    SELECT lower(node) AS node_key, lower(service_id) AS id_key, {columns}, action = 'found' AS is_found,
-        sequence, time, lead(sequence) OVER item AS end_sequence, lead(time) OVER item AS end_time
-    FROM {table} WHERE lower(node) IN (SELECT node_key FROM _changed_nodes WHERE batch = $1)
-    WINDOW item AS (PARTITION BY lower(node), lower({item}) ORDER BY sequence, action <> 'deleted')
-    QUALIFY action <> 'deleted' AND {condition}"""
-_REGISTRATIONS: Final = _SPANS.format(
-    table="catalog_history", item="service_id", columns="node, service, service_id", condition="kind = 'service'"
-)
+_RANK: Final = "1 + " + " + ".join(f"({{0}} >= {_REGISTERED + each})::INTEGER" for each in (0, _WARNING, _CRITICAL, _MAINTENANCE))
 _PROBLEMS: Final = _SPANS.format(table="check_history", item="check_id", columns=f"{_WEIGHT} AS weight", condition="weight > 0")
-_SPAN_COLUMNS: Final = "is_found, sequence, time, end_sequence, end_time"
-_DERIVE: Final = f"""
-    INSERT INTO _failures BY NAME
-    WITH registrations AS MATERIALIZED ({_REGISTRATIONS}), problems AS MATERIALIZED ({_PROBLEMS}),
-    owners AS MATERIALIZED (
-        SELECT row_number() OVER () AS owner, node_key, id_key, service,
-            arg_max(node, sequence) AS node, arg_max(service_id, sequence) AS service_id,
-            min(sequence) AS first, max(coalesce(end_sequence, {1 << 62})) AS last
-        FROM registrations GROUP BY node_key, id_key, service
+_SPAN_COLUMNS: Final = "is_found, first, time, last, end_time"
+_ADD_PERIODS: Final = f"""
+    INSERT INTO _failures
+    WITH problems AS MATERIALIZED ({_PROBLEMS}), owners AS (
+        SELECT owner, node_key, id_key, min(first) AS since, max(coalesce(last, {NEVER})) AS until
+        FROM _registrations GROUP BY ALL
     ), spans AS MATERIALIZED (
-        SELECT owner, {_REGISTERED} AS weight, {_SPAN_COLUMNS} FROM registrations JOIN owners USING (node_key, id_key, service)
+        SELECT owner, {_REGISTERED} AS weight, {_SPAN_COLUMNS} FROM _registrations
         UNION ALL
         SELECT owner, weight, {_SPAN_COLUMNS} FROM problems JOIN owners USING (node_key, id_key)
         UNION ALL
         SELECT owner, weight, {_SPAN_COLUMNS} FROM problems JOIN owners USING (node_key)
-        WHERE problems.id_key IS NULL AND sequence < last AND coalesce(end_sequence, last) > first
+        WHERE problems.id_key IS NULL AND first < until AND coalesce(last, until) > since
     ), steps AS (
-        SELECT owner, sequence, min(time) AS time, bool_or(is_found) AS is_found, sum(weight)::BIGINT AS step FROM (
-            SELECT owner, sequence, time, is_found, weight FROM spans
+        SELECT owner, first AS sequence, max(time) AS time, bool_or(is_found) AS is_found, sum(weight)::BIGINT AS step FROM (
+            SELECT owner, first, time, is_found, weight FROM spans
             UNION ALL
-            SELECT owner, end_sequence, end_time, false, -weight FROM spans WHERE end_sequence IS NOT NULL
-        ) GROUP BY owner, sequence
+            SELECT owner, last, end_time, false, -weight FROM spans WHERE last IS NOT NULL
+        ) GROUP BY owner, first
     ), totals AS (
         SELECT *, sum(step) OVER (PARTITION BY owner ORDER BY sequence ROWS UNBOUNDED PRECEDING)::BIGINT AS total FROM steps
     ), changes AS (
-        SELECT owner, sequence, time, is_found, {_STATUS.format("total")} AS status
-        FROM totals WHERE status <> {_STATUS.format("total - step")}
+        SELECT owner, sequence, time, is_found, {_RANK.format("total")} AS rank
+        FROM totals WHERE rank <> {_RANK.format("total - step")}
     ), periods AS (
-        SELECT *, lead(time) OVER instance AS next_time, lead(status) OVER instance AS next_status FROM changes
-        WINDOW instance AS (PARTITION BY owner ORDER BY sequence) QUALIFY status NOT IN ('passing', 'deregistered')
+        SELECT *, lead(sequence) OVER own AS end_sequence, lead(time) OVER own AS end_time, lead(rank) OVER own AS next_rank
+        FROM changes WINDOW own AS (PARTITION BY owner ORDER BY sequence) QUALIFY rank > 2
     )
-    SELECT time AS start_time, CASE WHEN next_time < time THEN time ELSE next_time END AS end_time,
-        node, service, service_id, status, next_status, is_found AS has_gap, sequence
-    FROM periods JOIN owners USING (owner)"""
+    SELECT p.owner, coalesce(o.sequence, p.sequence), p.end_sequence, coalesce(o.start_time, p.time) AS began,
+        if(p.end_time < began, began, p.end_time), p.rank, p.next_rank, coalesce(o.is_found, p.is_found)
+    FROM periods p LEFT JOIN (SELECT *, $1 AS continued FROM _open) o ON o.owner = p.owner AND o.continued = p.sequence"""
 
 
 class FailureTable:
@@ -111,7 +138,10 @@ class FailureTable:
         self._lock = threading.Lock()
         self._removed_rows = 0
         self._gaps: list[tuple[str, str]] = []
+        self._first_new = 0
+        """Lowest sequence of the rows that have not been applied. 0: the copies were replaced."""
         self.clear()
+        self._set_bounds(None)
         connection.create_table(FAILURE_TABLE, TABLES[FAILURE_TABLE].columns)
         connection.execute(f"DROP TABLE {FAILURE_TABLE}; CREATE VIEW {FAILURE_TABLE} AS {_VIEW}")
 
@@ -125,16 +155,22 @@ class FailureTable:
             except RequestError:
                 if not ages:
                     raise
+            self._first_new = min(self._first_new, *(copy.pop_first_new() for copy in self._copies))
             with self._connection.transaction():
-                self._replace("_failure_gaps", self._gaps)
-                self._replace("_failure_start", [(max(copy.start for copy in self._copies),)])
-                self._derive()
+                self._apply_new_rows()
+                self._set_bounds(max(copy.start for copy in self._copies))
+            self._first_new = NEVER
+            if self._removed_rows > _MIN_REMOVED_ROWS:
+                self._removed_rows = 0
+                # The table is right without this, which needs memory for a second copy.
+                with suppress(SqlError), self._connection.transaction():
+                    self._connection.execute(_REWRITE_TABLES)
             return max(ages, default=None)
 
     def clear(self) -> None:
         with self._lock:
-            for name, columns in _PRIVATE_TABLES.items():
-                self._connection.create_table(name, columns)
+            self._first_new = 0
+            self._connection.execute(_CREATE_TABLES)
 
     def _refresh_copies(self, client: Client) -> list[float]:
         """Return the ages of the copies that are old. Both must come from one agent, because each agent has its own order."""
@@ -146,21 +182,23 @@ class FailureTable:
                 copy.invalidate()
         raise RequestError("checks and registrations came from the histories of different servers; try again")
 
-    def _replace(self, name: str, rows: list[tuple[str, str]] | list[tuple[str]]) -> None:
-        self._connection.create_table(name, _PRIVATE_TABLES[name])
-        self._connection.load(name, rows)
-
-    def _derive(self) -> None:
-        execute = self._connection.execute
-        execute(_FIND_CHANGED_NODES)
-        if not (batches := execute("SELECT DISTINCT batch FROM _changed_nodes")):
+    def _apply_new_rows(self) -> None:
+        execute, after = self._connection.execute, self._first_new - 1
+        if self._first_new == NEVER:
             return
-        self._removed_rows += execute("DELETE FROM _failures WHERE lower(node) IN (SELECT node_key FROM _changed_nodes)")[0][0]
-        if self._removed_rows > _MIN_REMOVED_ROWS:
-            execute("CREATE OR REPLACE TABLE _failures AS SELECT * FROM _failures")
-            self._removed_rows = 0
-        for batch in batches:
-            execute(_DERIVE, batch)
-        execute("""CREATE OR REPLACE TABLE _failure_nodes AS
-            SELECT * FROM _failure_nodes ANTI JOIN _changed_nodes USING (node_key)
-            UNION ALL SELECT node_key, digest FROM _changed_nodes WHERE digest IS NOT NULL""")
+        if self._first_new == 0:
+            execute(_CREATE_TABLES)
+        for bounds in pairwise([after, *(end for (end,) in execute(_FIND_SLICE_ENDS, [after, _SLICE_ROWS]))]):
+            execute(_FIND_OPEN, bounds)
+            self._removed_rows += execute(f"DELETE FROM _failures WHERE {_IS_AFFECTED}", bounds)[0][0]
+            execute(_FIND_REGISTRATIONS, bounds)
+            execute(_ADD_OWNERS)
+            execute(_ADD_PERIODS, bounds)
+
+    def _set_bounds(self, start: str | None) -> None:
+        """Store the gaps and the start of the history, and remove the periods before it."""
+        connection = self._connection
+        connection.create_table("_failure_gaps", _GAP_COLUMNS)
+        connection.load("_failure_gaps", self._gaps)
+        connection.execute("CREATE OR REPLACE TABLE _failure_start AS SELECT $1::TIMESTAMPTZ::TIMESTAMP AS time", [start])
+        self._removed_rows += connection.execute("DELETE FROM _failures WHERE end_time <= (FROM _failure_start)")[0][0]

@@ -10,6 +10,8 @@ from ..engine import Connection
 from .definitions import TABLES, Record
 from .reading import decode
 
+NEVER: Final = 2**62
+"""Number above all sequences."""
 _PAGE_ROWS: Final = 10_000
 _MIN_REMOVED_ROWS: Final = 50_000
 """Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
@@ -50,6 +52,7 @@ class HistoryCopy:
         self._cursor = ""
         self.agent = self.start = ""
         """Agent whose history was read last, and the time from which that has all rows."""
+        self._first_new = 0
         self._removed_rows = 0
         self._complete_time = 0.0
         self._invalid = threading.Event()
@@ -75,13 +78,19 @@ class HistoryCopy:
                 if not self._invalid.is_set():
                     return stopped_seconds
 
+    def pop_first_new(self) -> int:
+        """Return the lowest sequence that was added since the last call: 0 if the table was replaced, or else `NEVER`."""
+        with self._lock:
+            first, self._first_new = self._first_new, NEVER
+            return first
+
     def invalidate(self) -> None:
         """Make the next statement read all rows again, and fail if it cannot."""
         self._invalid.set()
 
     def clear(self) -> None:
         with self._lock:
-            self._cursor = ""
+            self._cursor, self._first_new = "", 0
             self._connection.create_table(self._name, self._table.columns)
 
     def _read(self, client: Client) -> int | None:
@@ -94,6 +103,8 @@ class HistoryCopy:
                 page = decode(client.get(self._source.path, {"after": cursor or True, "limit": _PAGE_ROWS}).body, dict)
                 if page["Reset"] or not cursor:
                     connection.create_table(self._name, self._table.columns)
+                    self._first_new = 0
+                self._first_new = min([self._first_new, *(row["Sequence"] for row in page["Rows"])])
                 connection.load(self._name, self._table.to_rows(page["Rows"]))
             if page["Start"]:
                 self._remove_before(page["Start"])

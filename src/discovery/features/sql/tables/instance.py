@@ -42,7 +42,9 @@ class Instance:
         reader = client._replace(scope={**client.scope, "consistent": True}) if follows else client
         self._catalog = CatalogCopy(self.database.connect(), reader)
         self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_TABLES}
-        self._failures = FailureTable(self.database.connect(), self._histories["check_history"], self._histories["catalog_history"])
+        self._failures = FailureTable(
+            self.database.connect(), self._histories["check_history"], self._histories["catalog_history"]
+        )
         self._listeners = Listeners()
         self._streams: dict[tuple[str, ...], ChangeStream] = {}
         self._range_streams: dict[str, ChangeStream] = {}
