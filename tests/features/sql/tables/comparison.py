@@ -38,7 +38,7 @@ QUERIES = {
     "check_history": "SELECT time, index, node, check_id, status, output, action FROM check_history",
     "catalog_history": "SELECT time, index, kind, action, node, service FROM catalog_history",
     "kv_history": "SELECT time, index, key, action, value FROM kv_history",
-    "failure_history": "SELECT lower(node), service, lower(service_id), status FROM failure_history WHERE end_time IS NULL",
+    "failure_history": "SELECT service, lower(service_id), status FROM failure_history WHERE end_time IS NULL",
     "history_gaps": "SELECT start_time, reason FROM history_gaps",
 }
 CATALOG = ("nodes", "services", "instances", "checks")
@@ -240,7 +240,7 @@ class _HttpTables:
                 each["Status"] for each in checks if each["Node"].lower() == node and each["ServiceID"].lower() in ("", instance)
             }
             if instance and (problems := own & {"critical", "warning"}):
-                yield [node, row["ServiceName"], instance, min(problems)]
+                yield [row["ServiceName"], instance, min(problems)]
 
     def history_gaps(self) -> Rows:
         return ([_parse_time(gap["StartTime"]), gap["Reason"]] for gap in self._get("/v1/history/gaps")["Rows"])

@@ -12,7 +12,7 @@ from discovery.features.history.records import SECOND
 from discovery.features.sql.engine import Database
 from discovery.features.sql.errors import SqlError
 from discovery.features.sql.tables import TABLES, failures
-from discovery.features.sql.tables.history import NEVER
+from discovery.features.sql.tables.history import CREATE_FOLD, NEVER
 from tests.features.history.reading.test_reader import ALL_NODES, identify
 from tests.state.store_helpers import check, serf, service
 
@@ -206,6 +206,13 @@ def test_service_that_a_restore_renames_ends_for_its_readers(cluster: RecordedCl
     assert Tables(cluster, identify(*RULES)).query(PERIODS) == [("n1", "web", "a", "critical", at(10), at(20), "deregistered")]
 
 
+@pytest.mark.parametrize("name", ["DB1", "ΟΔΟΣ-1", "İzmir"])
+def test_node_may_change_its_spelling(cluster: RecordedCluster, name: str) -> None:
+    perform(cluster, 0, cluster.register, name, service=service(), check=serf("critical"))
+    perform(cluster, 10, cluster.register, name.lower(), "10.0.0.2", check=serf())
+    assert Tables(cluster).query(PERIODS) == [(name, "web", "web", "critical", at(0), at(10), "passing")]
+
+
 def test_rows_of_two_recorders_are_not_combined(cluster: RecordedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     read = cluster.read
     monkeypatch.setattr(cluster, "read", lambda table, *rest, **fields: read(table, *rest, **fields) | {"Node": table})
@@ -259,6 +266,7 @@ def test_million_transitions_fit_into_the_default_memory(nodes: int, instances: 
     """The checks belong to an instance, or to a node with several. An instance of the engine has half of `sql.max_memory`."""
     database = Database(512 << 20)
     connection = database.connect()
+    connection.execute(CREATE_FOLD)
     for name in ("check_history", "catalog_history"):
         connection.create_table(name, TABLES[name].columns)
     common = f"i AS sequence, to_timestamp(i + 1)::TIMESTAMP AS time, 'node-with-a-long-name-' || i % {nodes} AS node"

@@ -49,10 +49,10 @@ _VIEW: Final = f"""
         (SELECT coalesce(list(gap), []) AS gaps FROM _failure_gaps gap)"""
 
 _FIND_SLICE_ENDS: Final = """
-    WITH sizes AS (SELECT lower(node) AS node_key, count(DISTINCT service_id) AS size FROM catalog_history GROUP BY 1),
+    WITH sizes AS (SELECT _fold(node) AS node_key, count(DISTINCT service_id) AS size FROM catalog_history GROUP BY 1),
     new AS (
         SELECT sequence, if(service_id IS NULL, greatest(size, 1), 1) AS size
-        FROM check_history LEFT JOIN sizes ON node_key = lower(node) WHERE sequence > $1
+        FROM check_history LEFT JOIN sizes ON node_key = _fold(node) WHERE sequence > $1
         UNION ALL
         SELECT sequence, 1 FROM catalog_history WHERE sequence > $1
     )
@@ -61,25 +61,25 @@ _FIND_SLICE_ENDS: Final = """
 
 # The next statements concern the slice after the sequence $1, up to $2.
 _NODES: Final = """(
-    SELECT lower(node) FROM check_history WHERE sequence > $1 AND sequence <= $2
-    UNION SELECT lower(node) FROM catalog_history WHERE sequence > $1 AND sequence <= $2
+    SELECT _fold(node) FROM check_history WHERE sequence > $1 AND sequence <= $2
+    UNION SELECT _fold(node) FROM catalog_history WHERE sequence > $1 AND sequence <= $2
 )"""
 # An item that moves to another service is deleted and created in one change.
 _ORDER: Final = "2 * sequence + (action <> 'deleted')::INTEGER"
 _SPANS: Final = f"""
-    SELECT lower(node) AS node_key, lower(service_id) AS id_key, {{columns}}, action = 'found' AS is_found,
+    SELECT _fold(node) AS node_key, _fold(service_id) AS id_key, {{columns}}, action = 'found' AS is_found,
         greatest(sequence, $1) AS first, time, lead(sequence) OVER item AS last, lead(time) OVER item AS end_time
     FROM (
         SELECT * FROM {{table}} WHERE sequence > $1 AND sequence <= $2
         UNION ALL
         SELECT * FROM {{table}} WHERE rowid IN (
-            SELECT arg_max(rowid, {_ORDER}) FROM {{table}} WHERE sequence <= $1 AND lower(node) IN {_NODES}
-            GROUP BY lower(node), lower({{item}})
+            SELECT arg_max(rowid, {_ORDER}) FROM {{table}} WHERE sequence <= $1 AND _fold(node) IN {_NODES}
+            GROUP BY _fold(node), _fold({{item}})
         )
     )
-    WINDOW item AS (PARTITION BY lower(node), lower({{item}}) ORDER BY {_ORDER})
+    WINDOW item AS (PARTITION BY _fold(node), _fold({{item}}) ORDER BY {_ORDER})
     QUALIFY action <> 'deleted' AND {{condition}}"""
-_OWNER: Final = "md5_number(json_array(lower(node), service, lower(service_id))::VARCHAR)::UHUGEINT"
+_OWNER: Final = "md5_number(json_array(_fold(node), service, _fold(service_id))::VARCHAR)::UHUGEINT"
 _FIND_REGISTRATIONS: Final = "CREATE OR REPLACE TEMPORARY TABLE _registrations AS " + _SPANS.format(
     table="catalog_history", item="service_id", columns=f"{_OWNER} AS owner, node, service, service_id", condition="id_key <> ''"
 )
@@ -87,7 +87,7 @@ _ADD_OWNERS: Final = """
     INSERT INTO _failure_owners SELECT DISTINCT ON (owner) owner, node, service, service_id
     FROM _registrations ANTI JOIN _failure_owners USING (owner) ORDER BY first DESC"""
 _IS_AFFECTED: Final = f"""
-    coalesce(end_sequence, {NEVER}) > $1 AND owner IN (SELECT owner FROM _failure_owners WHERE lower(node) IN {_NODES})"""
+    coalesce(end_sequence, {NEVER}) > $1 AND owner IN (SELECT owner FROM _failure_owners WHERE _fold(node) IN {_NODES})"""
 _FIND_OPEN: Final = f"CREATE OR REPLACE TEMPORARY TABLE _open AS SELECT * FROM _failures WHERE sequence <= $1 AND {_IS_AFFECTED}"
 
 # Each row adds a weight to its instances until the next row of its item. The sum then tells the worst state.

@@ -16,6 +16,11 @@ _PAGE_ROWS: Final = 10_000
 _MIN_REMOVED_ROWS: Final = 50_000
 """Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
 _OUTAGES: Final = (429, 500, 503)
+CREATE_FOLD: Final = r"""CREATE OR REPLACE MACRO _fold(x) AS lower(if(
+    strlen(x) = length(x), x,
+    regexp_replace(replace(x, 'İ', 'i' || chr(775)), '([\p{Lu}\p{Ll}])Σ($|[^\p{Lu}\p{Ll}])', '\1ς\2', 'g')
+))"""
+"""`identifiers.fold` for the engine, whose `lower` treats two letters differently."""
 
 
 class _Source(NamedTuple):
@@ -25,8 +30,8 @@ class _Source(NamedTuple):
 
 
 HISTORY_TABLES: Final = {
-    "check_history": _Source("/v1/history/checks", "lower(node), lower(check_id)"),
-    "catalog_history": _Source("/v1/history/catalog", "lower(node), lower(service_id)"),
+    "check_history": _Source("/v1/history/checks", "_fold(node), _fold(check_id)"),
+    "catalog_history": _Source("/v1/history/catalog", "_fold(node), _fold(service_id)"),
     "kv_history": _Source("/v1/history/kv", "key"),
 }
 
@@ -56,6 +61,7 @@ class HistoryCopy:
         self._removed_rows = 0
         self._complete_time = 0.0
         self._invalid = threading.Event()
+        connection.execute(CREATE_FOLD)
         self.clear()
 
     def refresh(self, client: Client) -> float | None:
