@@ -10,10 +10,17 @@ from ..engine import Connection
 from .definitions import TABLES, Record
 from .reading import decode
 
+NEVER: Final = 2**62
+"""Number above all sequences."""
 _PAGE_ROWS: Final = 10_000
 _MIN_REMOVED_ROWS: Final = 50_000
 """Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
 _OUTAGES: Final = (429, 500, 503)
+CREATE_FOLD: Final = r"""CREATE OR REPLACE MACRO _fold(x) AS lower(if(
+    strlen(x) = length(x), x,
+    regexp_replace(replace(x, 'İ', 'i' || chr(775)), '([\p{Lu}\p{Ll}])Σ($|[^\p{Lu}\p{Ll}])', '\1ς\2', 'g')
+))"""
+"""`identifiers.fold` for the engine, whose `lower` treats two letters differently."""
 
 
 class _Source(NamedTuple):
@@ -23,16 +30,18 @@ class _Source(NamedTuple):
 
 
 HISTORY_TABLES: Final = {
-    "check_history": _Source("/v1/history/checks", "lower(node), lower(check_id)"),
-    "catalog_history": _Source("/v1/history/catalog", "lower(node), lower(service_id)"),
+    "check_history": _Source("/v1/history/checks", "_fold(node), _fold(check_id)"),
+    "catalog_history": _Source("/v1/history/catalog", "_fold(node), _fold(service_id)"),
     "kv_history": _Source("/v1/history/kv", "key"),
 }
 
 # Like the history itself, the table retains the row with the state that an item had at the start.
+# After the clock was set back, a deletion must remain as long as the rows before it.
 _DELETE_EXPIRED: Final = """
     DELETE FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP AND rowid IN (
         SELECT rowid FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP
-        QUALIFY action = 'deleted' OR time < max(time) OVER (PARTITION BY {item})
+        QUALIFY sequence < max(sequence) OVER (PARTITION BY {item}) OR action = 'deleted'
+            AND sequence < ALL (SELECT min(sequence) FROM {name} WHERE time > $1::TIMESTAMPTZ::TIMESTAMP HAVING count(*) > 0)
     )"""
 
 
@@ -46,9 +55,13 @@ class HistoryCopy:
         self._source = HISTORY_TABLES[name]
         self._lock = threading.Lock()
         self._cursor = ""
+        self.agent = self.start = ""
+        """Agent whose history was read last, and the time from which that has all rows."""
+        self._first_new = 0
         self._removed_rows = 0
         self._complete_time = 0.0
         self._invalid = threading.Event()
+        connection.execute(CREATE_FOLD)
         self.clear()
 
     def refresh(self, client: Client) -> float | None:
@@ -72,13 +85,19 @@ class HistoryCopy:
                 if not self._invalid.is_set():
                     return stopped_seconds
 
+    def pop_first_new(self) -> int:
+        """Return the lowest sequence that was added since the last call: 0 if the table was replaced, or else `NEVER`."""
+        with self._lock:
+            first, self._first_new = self._first_new, NEVER
+            return first
+
     def invalidate(self) -> None:
         """Make the next statement read all rows again, and fail if it cannot."""
         self._invalid.set()
 
     def clear(self) -> None:
         with self._lock:
-            self._cursor = ""
+            self._cursor, self._first_new = "", 0
             self._connection.create_table(self._name, self._table.columns)
 
     def _read(self, client: Client) -> int | None:
@@ -91,10 +110,12 @@ class HistoryCopy:
                 page = decode(client.get(self._source.path, {"after": cursor or True, "limit": _PAGE_ROWS}).body, dict)
                 if page["Reset"] or not cursor:
                     connection.create_table(self._name, self._table.columns)
+                    self._first_new = 0
+                self._first_new = min([self._first_new, *(row["Sequence"] for row in page["Rows"])])
                 connection.load(self._name, self._table.to_rows(page["Rows"]))
             if page["Start"]:
                 self._remove_before(page["Start"])
-        self._cursor = page["Cursor"]
+        self._cursor, self.agent, self.start = page["Cursor"], page.get("Node", ""), page["Start"]
         stopped_seconds: int | None = page.get("StoppedSeconds")
         self._complete_time = time.monotonic() - (stopped_seconds or 0)
         return stopped_seconds
