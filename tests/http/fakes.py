@@ -154,19 +154,19 @@ class FakeServices:
     def update_ttl(self, check_id: str, status: str, output: str) -> None:
         self._record_call("update_ttl", check_id, status, output)
 
-    def set_service_maintenance(self, service_id: str, enable: bool, reason: str) -> None:
+    def set_service_maintenance(self, service_id: str, enable: bool, reason: str, switched_by: str = "") -> None:
         if service_id not in self.by_id:
             raise NotFound(f'No service registered with ID "{service_id}"')
         self._record_call("set_service_maintenance", service_id, enable, reason)
 
-    def set_node_maintenance(self, enable: bool, reason: str) -> None:
+    def set_node_maintenance(self, enable: bool, reason: str, switched_by: str = "") -> None:
         self._record_call("set_node_maintenance", enable, reason)
 
     async def run_check(self, check_id: str) -> CheckRun:
         self._record_call("run_check", check_id)
         return CheckRun(check_id=check_id, status="critical", output="out", published="passing")
 
-    def drain_service(self, service_id: str, wait: float, reason: str) -> None:
+    def drain_service(self, service_id: str, wait: float, reason: str, switched_by: str = "") -> None:
         self._record_call("drain_service", service_id, wait, reason)
 
     async def wait_for_service_change(self, service_id: str) -> None:

@@ -74,6 +74,11 @@ class Identity(msgspec.Struct, frozen=True):
         return self.accessor_id == ANONYMOUS_ACCESSOR
 
     @property
+    def known_accessor(self) -> str:
+        """Accessor of the token, or an empty text if ACLs are disabled or the token does not exist."""
+        return "" if self.accessor_id == UNKNOWN_ACCESSOR else self.accessor_id
+
+    @property
     def sharing_key(self) -> str:
         """Text that is equal for the identities that get equal results and indexes in this datacenter. See `acl.sharing`."""
         # Each cached response needs it, so it does not call `is_anonymous`.

@@ -111,6 +111,8 @@ class LocalState:
         self._registry = Registry(settings.datacenter)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self.tag_overrides = TagOverrides(self._store.tags)
+        self.switches: FoldedDict[tuple[bool, str]] = FoldedDict()
+        """Changes of maintenance mode that are not synced yet, by check: whether it has begun, and `switched_by`."""
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
@@ -529,7 +531,7 @@ class LocalState:
 
     # --- Maintenance -------------------------------------------------------------------------------------------------
 
-    def set_service_maintenance(self, service_id: str, enable: bool, reason: str) -> None:
+    def set_service_maintenance(self, service_id: str, enable: bool, reason: str, switched_by: str = "") -> None:
         """Enable or disable maintenance mode for a service. Raises `NotFound`."""
         entry = self._registry.services.get(service_id)
         if entry is None:
@@ -541,28 +543,29 @@ class LocalState:
             service_id=service_id,
             token=entry.token,
         )
-        self._set_maintenance(spec, enable, "Service")
+        self._set_maintenance(spec, enable, "Service", switched_by)
         if not enable:
             self._drains.cancel(service_id)
 
-    def drain_service(self, service_id: str, wait: float, reason: str) -> None:
+    def drain_service(self, service_id: str, wait: float, reason: str, switched_by: str = "") -> None:
         """Put a service into maintenance mode now, and deregister it in `wait` seconds. Leaving the mode cancels this.
 
         Raises `NotFound`.
         """
         notes = f"Draining: deregistered in {wait:g}s. {reason}".rstrip()
-        self.set_service_maintenance(service_id, True, notes)
+        self.set_service_maintenance(service_id, True, notes, switched_by)
         self._drains.start(service_id, wait)
         _log.info("service is draining and will be deregistered", extra=fields(service=service_id, wait=f"{wait:g}s"))
 
     def has_service(self, service_id: str) -> bool:
         return service_id in self._registry.services
 
-    def set_node_maintenance(self, enable: bool, reason: str) -> None:
+    def set_node_maintenance(self, enable: bool, reason: str, switched_by: str = "") -> None:
         notes = reason or _NO_REASON.format("node")
-        self._set_maintenance(CheckSpec(check_id=NODE_MAINTENANCE, name="Node Maintenance Mode", notes=notes), enable, "Node")
+        spec = CheckSpec(check_id=NODE_MAINTENANCE, name="Node Maintenance Mode", notes=notes)
+        self._set_maintenance(spec, enable, "Node", switched_by)
 
-    def _set_maintenance(self, spec: CheckSpec, enable: bool, subject: str) -> None:
+    def _set_maintenance(self, spec: CheckSpec, enable: bool, subject: str, switched_by: str) -> None:
         present = self._registry.checks.get(spec.check_id)
         if enable == (present is not None):
             return
@@ -572,6 +575,7 @@ class LocalState:
         else:
             # The service may have had another spelling when it entered the mode.
             self.remove_check(present.check.check_id)
+        self.switches[spec.check_id] = (enable, switched_by)
         _log.info(f"{subject} {'entered' if enable else 'left'} maintenance mode", extra=fields(check=spec.check_id))
 
     # --- Definitions from files --------------------------------------------------------------------------------------

@@ -18,13 +18,14 @@ import random
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
 from discovery.acl.identity import is_refusal
 from discovery.acl.settings import TokenSlots
 from discovery.model import methods
+from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, applies_to, build_marker_prefix, parse_marker
 from discovery.model.errors import DiscoveryError, NoLeader
@@ -96,6 +97,9 @@ _MAX_CONCURRENT_PUSHES: Final = 32
 _MAX_REJECTED_SYNCS: Final = 5
 """Full syncs in a row that can read but not write, after which a failed registration no longer delays other updates."""
 _NOT_REGISTERED_ERRORS: Final = ("Unknown service", "Unknown check")
+
+
+_Update = TypeVar("_Update", RegisterRequest, DeregisterRequest)
 
 
 class PushFailed(Exception):
@@ -498,6 +502,8 @@ class Syncer:
         finally:
             self._record_synced_tags()
         self._raise_first_error()
+        if not self._dirty:
+            self._local.switches.clear()
 
     def _plan(self, view: CatalogView | None = None) -> SyncPlan:
         services, checks = self._local.service_entries, self._local.check_entries
@@ -780,6 +786,19 @@ class Syncer:
         self._tokens_of_checks.pop(check_id, None)
         self._cancel_deferral(check_id)
 
+    def _add_author(self, request: _Update) -> _Update:
+        """Add who has switched maintenance mode to the update that begins or ends it."""
+        if isinstance(request, RegisterRequest):
+            begins, check_ids = True, [check.check_id for check in (request.check, *(request.checks or ())) if check]
+        else:
+            begins, check_ids = False, [request.check_id]
+        for check_id in check_ids:
+            has_begun, switched_by = self._local.switches.get(check_id, (begins, ""))
+            if switched_by and has_begun == begins:
+                receiver = name_receiver(self._identity.name, self._identity.datacenter)
+                return msgspec.structs.replace(request, received_by=receiver, switched_by=switched_by)
+        return request
+
     async def _try(self, request: RegisterRequest | DeregisterRequest, subject: str, key: str, denied: Counter) -> bool | None:
         """Send an update of the record with the ID `key`. Return whether ACLs allow it, or None if the outcome is unknown.
 
@@ -791,9 +810,9 @@ class Syncer:
             return False
         try:
             if isinstance(request, RegisterRequest):
-                await self._delegate.call(methods.CATALOG_REGISTER, request)
+                await self._delegate.call(methods.CATALOG_REGISTER, self._add_author(request))
             else:
-                await self._delegate.call(methods.CATALOG_DEREGISTER, request)
+                await self._delegate.call(methods.CATALOG_DEREGISTER, self._add_author(request))
         except DiscoveryError as error:
             if is_refusal(error):
                 denied.inc()

@@ -4,7 +4,8 @@ Commands that arrive together form one block, which is encoded, written, sent an
 its own state index. Applying a block must give the same result on every server. The leader therefore chooses all values that
 depend on a clock or on randomness (IDs, times, expiries) before it creates the block.
 
-A new command needs a `Capability`. A new field goes to the end of its command, and has a default.
+A new command needs a `Capability`. A new field goes to the end of its command, and has a default. `GroupContext.propose` sets the
+field `author` of each command that has one.
 """
 
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
+from .authors import Author
 from .records import AutopilotConfig, Coordinate, to_stored_check
 from .replication import Origin
 from .requests import (
@@ -40,6 +42,7 @@ class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     flags: int = 0
     index: int = 0
     session: str = ""
+    author: Author | None = None
 
 
 class Register(msgspec.Struct, array_like=True, tag=2, frozen=True):
@@ -47,19 +50,23 @@ class Register(msgspec.Struct, array_like=True, tag=2, frozen=True):
 
     request: RegisterRequest
     time: str = ""
+    author: Author | None = None
 
 
 class Deregister(msgspec.Struct, array_like=True, tag=3, frozen=True):
     request: DeregisterRequest
+    author: Author | None = None
 
 
 class SessionChange(msgspec.Struct, array_like=True, tag=4, frozen=True):
     request: SessionRequest
+    author: Author | None = None
 
 
 class Txn(msgspec.Struct, array_like=True, tag=5, frozen=True):
     request: TxnRequest
     time: str = ""
+    author: Author | None = None
 
 
 class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
@@ -105,6 +112,7 @@ class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
 
     requests: list[msgspec.Raw]
     time: str = ""
+    author: Author | None = None
 
 
 class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
@@ -119,6 +127,7 @@ class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
     roles: list[AclRole] = []
     auth_methods: list[AuthMethod] = []
     binding_rules: list[BindingRule] = []
+    author: Author | None = None
 
 
 class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
@@ -129,6 +138,7 @@ class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
     roles: list[str] = []
     auth_methods: list[str] = []
     binding_rules: list[str] = []
+    author: Author | None = None
 
 
 class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
@@ -136,6 +146,7 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
     token: TokenRow
     reset_index: int = 0
+    author: Author | None = None
 
 
 class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
@@ -204,7 +215,7 @@ def encode_command(command: Command) -> bytes:
         _encoder.encode_into(command, buffer)
         return bytes(buffer)
     if type(command) is Register:
-        command = Register(_with_stored_checks(command.request), command.time)
+        command = Register(_with_stored_checks(command.request), command.time, command.author)
     return _encoder.encode(command)
 
 

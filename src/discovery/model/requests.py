@@ -39,10 +39,14 @@ class QuerySource(Record, frozen=True, kw_only=True):
 
 
 class Request(Record, frozen=True, kw_only=True):
-    """Base of requests to servers. `token` is the ACL token of the client."""
+    """Base of requests to servers. `token` is the ACL token of the client.
+
+    `received_by` is not part of Consul's RPC. It names the agent whose HTTP API has received a write (`model.authors`).
+    """
 
     datacenter: str = always(str)
     token: str = always(str)
+    received_by: str = ""
 
 
 class QueryOptions(Request, frozen=True, kw_only=True):
@@ -114,6 +118,8 @@ class RegisterRequest(Request, frozen=True, kw_only=True):
     checks: list[HealthCheck] | None = always(null)
     skip_node_update: bool = always(bool)
     locality: Locality | None = None
+    switched_by: str = ""
+    """For a change of maintenance mode that an agent syncs: the token that has switched it. Not part of Consul's RPC."""
 
 
 class DeregisterRequest(Request, frozen=True, kw_only=True):
@@ -124,6 +130,8 @@ class DeregisterRequest(Request, frozen=True, kw_only=True):
     node: str = always(str)
     service_id: str = always(str)
     check_id: str = always(str)
+    switched_by: str = ""
+    """As in `RegisterRequest`."""
 
 
 class SourcedQuery(QueryOptions, frozen=True, kw_only=True):

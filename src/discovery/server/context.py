@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.model.authors import Author
 from discovery.model.comparison import StateComparison
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
@@ -22,7 +23,7 @@ from discovery.model.records import DirEntry
 from discovery.model.requests import Empty, QueryOptions
 from discovery.model.server_members import ALIVE, Member, ServerMember, find_servers
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks, runtime
+from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
@@ -142,6 +143,8 @@ class GroupContext:
     async def propose(self, command: Any, duration: Sample | None = None) -> Any:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
+        if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
+            command = replace(command, author=author)
         result = await self.replica.propose(command)
         if duration is not None:
             duration.observe(runtime.monotonic() - started)
@@ -208,6 +211,8 @@ class ServerContext(GroupContext):
 
     Raises `RequestFailed` if it could not start again.
     """
+    command_authors: dict[str, Author | None] = field(default_factory=dict)
+    """Authors of the commands for agents that are in progress, by the `switched_by` that their agents will send."""
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
     """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""

@@ -32,7 +32,7 @@ from discovery.model.timestamp import Timestamp
 
 from .chunks import Chunks, sort_in_chunks
 from .features import Section, table_section
-from .tables import Changes, Indexed, Steps, Table, Topics, with_indexes
+from .tables import Changes, Indexed, NamedObject, Steps, Table, Topics, with_indexes
 
 TOKENS: Final = ("acl-tokens",)
 POLICIES: Final = ("acl-policies",)
@@ -44,6 +44,9 @@ _DELETIONS: Final = ("acl-deletions",)
 
 ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
+
+OBJECT_KINDS: Final = ("token", "policy", "role", "auth-method", "binding-rule")
+TOKEN, POLICY, ROLE, AUTH_METHOD, BINDING_RULE = OBJECT_KINDS
 
 BOOTSTRAP: Final = "bootstrap"
 _STEP_MASK: Final = 0xFF
@@ -81,6 +84,11 @@ class AccessControl:
         """Ids by folded name."""
         self._changes = changes
         self._topics = topics
+        self.tokens.list_objects = lambda key, row: [(NamedObject(TOKEN, key, row.accessor), row)]
+        self.policies.list_objects = lambda key, row: [(NamedObject(POLICY, key, row.name), row)]
+        self.roles.list_objects = lambda key, row: [(NamedObject(ROLE, key, row.name), row)]
+        self.auth_methods.list_objects = lambda key, row: [(NamedObject(AUTH_METHOD, key, row.name), row)]
+        self.binding_rules.list_objects = lambda key, row: [(NamedObject(BINDING_RULE, key, row.id), row)]
         self.tokens.observers.append(self._index_token)
         self.policies.observers.append(self._make_name_observer(self._policy_ids))
         self.roles.observers.append(self._make_name_observer(self._role_ids))

@@ -5,6 +5,7 @@ last change. If the feed no longer has all changes that a client missed, the res
 
 The latest transitions of the catalog are stored separately with their content, so that frequent changes do not displace them.
 Changes of health are also stored by check, so that neither registrations nor a flapping check displace them.
+Of configuration entries, intentions and the objects of ACLs it has only the names.
 """
 
 from bisect import bisect_right
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.model.authors import Author
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
@@ -24,7 +26,7 @@ from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_tables import Key, with_status_time
 from .kv import KVStore
 from .services import destination_id
-from .tables import Steps
+from .tables import NamedObject, Steps
 from .watches import PREFIX
 
 CAPACITY: Final = 16_384
@@ -35,7 +37,11 @@ MAX_CHANGED_CHECKS: Final = 2_048
 MAX_CHANGES_PER_CHECK: Final = 8
 
 _MAX_TRANSITIONS: Final = 8_192
+_MAX_OBJECT_CHANGES: Final = 8_192
 _STEP_MASK: Final = 0x3FF
+
+OBJECTS: Final = ("named-objects",)
+"""Topic that fires with each `ObjectChange`."""
 
 KEY: Final = "key"
 NODE: Final = "node"
@@ -73,6 +79,19 @@ class Transition(msgspec.Struct, frozen=True, gc=False):
     node: str
     old: _Row
     new: _Row
+    author: Author | None = None
+    """Set for checks only."""
+
+
+class ObjectChange(msgspec.Struct, frozen=True, gc=False):
+    """Change of an object in a table with `list_objects`."""
+
+    index: int
+    time: str
+    object: NamedObject
+    existed: bool
+    exists: bool
+    author: Author | None
 
 
 class HealthChanges(msgspec.Struct, frozen=True, gc=False):
@@ -107,6 +126,12 @@ class ChangeFeed:
         """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
         """Times at which keys changed, each with the index of the first change."""
+        self.key_author: Author | None = None
+        """Author of the last change of a key."""
+        self._key_authors: deque[tuple[int, Author | None]] = deque(maxlen=CAPACITY)
+        """Authors of keys, each with the index from which all changes are theirs."""
+        self._objects: deque[ObjectChange] = deque(maxlen=_MAX_OBJECT_CHANGES)
+        self._objects_after = index
         self._transfers: dict[str, int] = {}
         """Index of the last transfer of keys from or to another store, by their prefix."""
 
@@ -116,6 +141,9 @@ class ChangeFeed:
         self.transitions.clear()
         self.health.clear()
         self._key_times.clear()
+        self.key_author, self._objects_after = None, index
+        self._key_authors.clear()
+        self._objects.clear()
         self._transfers.clear()
         self._complete_after = self._transitions_after = self.started_at = index
 
@@ -132,6 +160,47 @@ class ChangeFeed:
         start = max(start, len(keys) - CAPACITY)
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
 
+    def set_key_author(self, index: int, author: Author | None) -> None:
+        """Name the author of the changes of keys from `index` on. Call it only if it differs from `key_author`."""
+        self.key_author = author
+        self._key_authors.append((index, author))
+
+    def list_key_authors(self, indexes: Sequence[int]) -> list[Author | None]:
+        """Return the author of the changes of keys at each index."""
+        if not indexes:
+            return []
+        first = max(bisect_right(self._key_authors, min(indexes), key=_get_first) - 1, 0)
+        # A search in a deque is slow.
+        marks = [(0, None), *reversed([*islice(reversed(self._key_authors), len(self._key_authors) - first)])]
+        return [marks[bisect_right(marks, index, key=_get_first) - 1][1] for index in indexes]
+
+    def add_objects(self, index: int, journal: Sequence[tuple[Any, Any, Any]], author: Author | None) -> Steps[bool]:
+        """Add the changes of named objects by the command at `index`, and return whether there are any."""
+        before: dict[object, tuple[NamedObject, object]] = {}
+        after: dict[object, tuple[NamedObject, object]] = {}
+        seen = set()
+        for position, (table, key, old) in enumerate(journal):
+            if position & _STEP_MASK == _STEP_MASK:
+                yield
+            if getattr(table, "list_objects", None) and (table, key) not in seen:
+                seen.add((table, key))
+                for objects, row in ((before, old), (after, table.rows.get(key))):
+                    objects.update((each[0][:2], each) for each in (table.list_objects(key, row) if row else ()))
+        for position, (identity, (name, _)) in enumerate((before | after).items()):
+            if position & _STEP_MASK == _STEP_MASK:
+                yield
+            if before.get(identity) != after.get(identity):
+                if len(self._objects) == _MAX_OBJECT_CHANGES:
+                    self._objects_after = self._objects[0].index
+                self._objects.append(ObjectChange(index, self.time, name, identity in before, identity in after, author))
+        return bool(seen)
+
+    def list_objects_after(self, index: int) -> list[ObjectChange] | None:
+        """Return the changes of named objects after `index`, oldest first, or None if the feed no longer has all."""
+        if index < self._objects_after:
+            return None
+        return list(takewhile(lambda change: change.index > index, reversed(self._objects)))[::-1]
+
     def add_transfer(self, index: int, prefix: str) -> None:
         """Record that keys under `prefix` have come from another store or gone to one, and drop their earlier changes."""
         self._transfers[prefix] = index
@@ -143,7 +212,9 @@ class ChangeFeed:
         transfers = (each for each, transferred_at in self._transfers.items() if transferred_at > index)
         return any(each.startswith(prefix) or prefix.startswith(each) for each in transfers)
 
-    def add_rows(self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[None]:
+    def add_rows(
+        self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog, author: Author | None
+    ) -> Steps[None]:
         """Add the catalog changes of the command at `index`. `time` and `journal` are those of `Changes`."""
         time = time or self.time
         former_nodes: dict[str, Node] | None = None
@@ -159,21 +230,23 @@ class ChangeFeed:
                 if node and (old or new):
                     self._add_transition(Transition(index, time, node.node, old, new))
             elif table is catalog.checks:
-                self._add_check(index, time, key, old, catalog)
+                self._add_check(index, time, key, old, catalog, author)
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
                 if old or node:
                     self._add_transition(Transition(index, time, (node or old).node, old, node))
 
-    def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog) -> None:
+    def _add_check(
+        self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog, author: Author | None
+    ) -> None:
         new = catalog.checks.rows.get(key)
         first, last = old or new, new or old
         service_ids = (first.service_id, last.service_id) if first and last else ()
         self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, new), service_ids))
         if not last or _summarize(old) == _summarize(new):
             return
-        transition = Transition(index, time, last.node, old, new)
+        transition = Transition(index, time, last.node, old, new, author)
         self._add_transition(transition)
         if changes_status(transition):
             instance_key = (key[0], fold(last.service_id))
@@ -262,6 +335,10 @@ class ChangeFeed:
         """Return the time of a key's change, or an empty text."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
+
+
+def _get_first(mark: tuple[int, object]) -> int:
+    return mark[0]
 
 
 def changes_status(transition: Transition) -> bool:

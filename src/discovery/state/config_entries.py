@@ -24,7 +24,7 @@ from .discovery_chain import (
     find_protocol,
     validate_chain,
 )
-from .tables import Changes, Table, Topics
+from .tables import Changes, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 
@@ -46,6 +46,10 @@ def without_indexes(entry: ConfigEntry) -> dict[str, Any]:
     return {name: value for name, value in entry.items() if name not in _INDEXES}
 
 
+def name_entry(key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObject, object]]:
+    return [(NamedObject(*key, str(entry["Name"])), entry)]
+
+
 def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None) -> bool:
     """Return False if the index of a `cas` operation does not match. Raises `InvalidRequest` for an unknown operation."""
     if request.op in ("upsert", "delete"):
@@ -62,6 +66,7 @@ class ConfigEntries:
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self.table: Table[tuple[str, str], ConfigEntry] = Table(changes)
+        self.table.list_objects = name_entry
         self._changes = changes
         self._topics = topics
         self.views: dict[str, Callable[[str], QueryResult[ConfigEntry | None]]] = {}

@@ -36,7 +36,7 @@ from discovery.model.requests import (
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .change_feed import BATCH_SIZE, ChangeBatch, ChangeFeed, to_change, watched_topics
+from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
 from .snapshot import InvalidSnapshot, Snapshot
@@ -60,6 +60,8 @@ _KV_STEP_MASK: Final = 0x7F
 _MAX_CHECKS: Final = 100
 """Number of checks up to which a registration is applied in one step."""
 _NO_TOPICS: Final = ()
+_WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch, c.SessionChange})
+"""Frequent commands whose journal need not be searched for named objects."""
 
 
 def restore_scope(target: Database, source: Database, scope: ScopeRow, index: int) -> Steps[None]:
@@ -206,7 +208,7 @@ class StateStore:
 
         The caller must not read from the store until the iterator has ended, because a command may be half executed.
         """
-        changes = self._changes
+        changes, feed = self._changes, self.feed
         keys_in_feed = 0
         for command in commands:
             self.index += 1
@@ -214,6 +216,8 @@ class StateStore:
                 if type(command) is c.KV:
                     changes.index, changes.recording = self.index, False
                     success = self._apply_kv(command)
+                    if command.author != feed.key_author and success:
+                        feed.set_key_author(self.index, command.author)
                     results.append(success if type(success) is bool else (yield from success))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
@@ -238,7 +242,14 @@ class StateStore:
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
                     self.catalog.finish_command()
-                    yield from self.feed.add_rows(self.index, changes.time, changes.journal, self.catalog)
+                    author = getattr(command, "author", None)
+                    if len(changes.keys) > keys_in_feed and author != feed.key_author:
+                        feed.set_key_author(changes.key_indexes[keys_in_feed], author)
+                    yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, author)
+                    if type(command) not in _WITHOUT_OBJECTS and (
+                        yield from feed.add_objects(self.index, changes.journal, author)
+                    ):
+                        changes.topics.append(OBJECTS)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()
                     yield

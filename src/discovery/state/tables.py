@@ -6,7 +6,7 @@ restores these rows in reverse order. Indexes and counters are updated with each
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,6 +25,19 @@ Steps = Generator[None, None, Result]
 """Command that touches many rows. It is executed in steps, between which the caller can pause."""
 
 _UNDO_STEP_MASK: Final = 0xFF
+
+
+class NamedObject(NamedTuple):
+    """Object whose changes the feed names. `id` is unique within `kind`. `source` is that of an intention to `name`."""
+
+    kind: str
+    id: Hashable
+    name: str
+    source: str = ""
+
+
+ListObjects = Callable[[Any, Any], Iterable[tuple[NamedObject, object]]]
+"""Function that returns the objects in a row from its key and the row, each with a value that differs after a change of it."""
 
 
 class Undoable(Protocol):
@@ -224,6 +237,8 @@ class Table(Generic[K, R]):
         self.rows: MutableMapping[K, R] = LargeDict() if is_large else {}
         self.observers: list[Callable[[K, R | None, R | None], None]] = []
         """Functions that are called after each change, also when it is undone, with the key, the old and the new row."""
+        self.list_objects: ListObjects | None = None
+        """Set it if the change feed shall name the changes of this table."""
         self._changes = changes
         self._indexes = indexes
         self._content_indexes = tuple(index for index in indexes if not index.by_key)

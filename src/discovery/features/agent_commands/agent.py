@@ -10,6 +10,7 @@ from discovery.daemon.features import AgentContext
 from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
 from discovery.model.agent import CheckRun, parse_drain_seconds
+from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
@@ -95,7 +96,7 @@ class CommandReceiver:
             if setting := find_remote_refusal(self._agent.options, *_find_path(stored.command)):
                 raise DiscoveryError(f"The agent takes no such command from others, because of its {setting}.", status=403)
             self._require_owner(stored)
-            result = a.CommandResult(check=await self._execute(stored.command))
+            result = a.CommandResult(check=await self._execute(stored.command, COMMAND_PREFIX + stored.id))
             await self._agent.syncer.wait_for_sync()
         except DiscoveryError as error:
             result = a.CommandResult(error=error.text, status=error.status)
@@ -114,15 +115,16 @@ class CommandReceiver:
         if (check or service) and stored.owner not in (None, service.service if service else ""):
             raise DiscoveryError("The catalog differs from the agent for this ID. Try again after the agent's sync.", status=409)
 
-    async def _execute(self, command: a.AgentCommand) -> CheckRun | None:
+    async def _execute(self, command: a.AgentCommand, switched_by: str) -> CheckRun | None:
         target = command.check_id or command.service_id or self._node
         _log.info("executing a remote command", extra=fields(action=command.action, target=target))
         if command.action == a.RUN_CHECK:
             return await self._services.run_check(command.check_id)
+        enable = command.action == a.ENABLE_MAINTENANCE
         if command.action == a.DRAIN:
-            self._services.drain_service(command.service_id, parse_drain_seconds(command.wait), command.reason)
+            self._services.drain_service(command.service_id, parse_drain_seconds(command.wait), command.reason, switched_by)
         elif command.service_id:
-            self._services.set_service_maintenance(command.service_id, command.action == a.ENABLE_MAINTENANCE, command.reason)
+            self._services.set_service_maintenance(command.service_id, enable, command.reason, switched_by)
         else:
-            self._services.set_node_maintenance(command.action == a.ENABLE_MAINTENANCE, command.reason)
+            self._services.set_node_maintenance(enable, command.reason, switched_by)
         return None

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
@@ -15,7 +16,7 @@ from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.blocking_queries import BlockingQueries
-from discovery.tasks import runtime
+from discovery.tasks import authors, runtime
 
 from . import schema as a
 from .state import State as CommandState
@@ -58,6 +59,7 @@ class _Commands:
         self._replica = server.replica
         self._store = server.store
         self._members = server.members
+        self._authors = server.command_authors
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
         self._blocking_queries = BlockingQueries(
@@ -76,6 +78,7 @@ class _Commands:
         row = a.StoredCommand(id=runtime.create_uuid(), node=fold(request.node), command=request.command, owner=request.owner)
         abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
+        self._authors[COMMAND_PREFIX + row.id] = authors.get_author()
         try:
             await self._replica.propose(a.AgentCommandChange(abandoned, row))
             with contextlib.suppress(TimeoutError):
@@ -83,7 +86,7 @@ class _Commands:
                     return await pending.result
             return a.CommandResult(error=pending.describe_timeout(), status=504)
         finally:
-            del self._pending[row.id]
+            del self._pending[row.id], self._authors[COMMAND_PREFIX + row.id]
 
     def _require_agent(self, node: str) -> None:
         """Raise `DiscoveryError` unless the node has a live agent that takes commands."""

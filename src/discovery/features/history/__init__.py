@@ -9,7 +9,7 @@ from . import records, schema
 
 _KEY_FEEDS: Final = (records.HISTORY_KEY_CHANGES, records.SERVER_KEY_CHANGES)
 _KEY_LISTS: Final = (records.HISTORY_KEY_VALUES, records.SERVER_KEY_VALUES)
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ)
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_OBJECT_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ)
 
 STOPPED: Final = Metric("history.stopped", "gauge", "1 while the history cannot record", initial=0)
 SIZE_BYTES: Final = Metric("history.size_bytes", "gauge", "Size of the history")

@@ -53,6 +53,9 @@ class _Servers:
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
         return await self._agent.delegate.call(r.HISTORY_CATALOG_CHANGES, self._add_token(request))
 
+    async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
+        return await self._agent.delegate.call(r.HISTORY_OBJECT_CHANGES, self._add_token(request))
+
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         return await self._agent.delegate.call(r.HISTORY_KEY_CHANGES, self._add_token(request))
 

@@ -23,7 +23,7 @@ from discovery.tasks import runtime
 
 from . import schema
 from .reading.reader import HistoryReader
-from .records import CATALOG, CHECKS, KV
+from .records import CATALOG, CHECKS, KV, OBJECTS
 from .schema import HistoryReply, HistoryRequest
 
 RowsT = TypeVar("RowsT")
@@ -36,9 +36,11 @@ _FILTERS: Final = {
     CHECKS: ("service", "service-id", "node", "node-checks", "with-start"),
     CATALOG: ("service", "service-id", "node", "with-start"),
     KV: ("key", "prefix", "keys", "with-start"),
+    OBJECTS: ("kind", "name"),
     schema.GAPS: (),
     schema.HEALTH: ("service", "service-id", "node"),
 }
+_OBJECT_READS: Final = ("/v1/acl/", "/v1/config/", "/v1/connect/intentions")
 _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
 
 
@@ -94,6 +96,15 @@ async def list_catalog(context: RequestContext) -> Reply:
 @documented("Lists earlier values of keys.", params=(*_PAGING, *_FILTERS[KV]), reply=HistoryPage[list[schema.KeyVersion]])
 async def list_keys(context: RequestContext) -> Reply:
     return await _list_rows(context, KV)
+
+
+@documented(
+    "Lists earlier changes of configuration entries, intentions, tokens, policies and roles.",
+    params=(*_PAGING, "kind-of-object", "name"),
+    reply=HistoryPage[list[schema.ObjectChange]],
+)
+async def list_objects(context: RequestContext) -> Reply:
+    return await _list_rows(context, OBJECTS)
 
 
 @documented("Lists the periods in which the history is incomplete.", params=_PAGING, reply=HistoryPage[list[schema.HistoryGap]])
@@ -173,7 +184,9 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
     # A filter that is ignored would return rows that the client takes for selected ones.
     if unknown := sorted(params.keys() & (_ALL_FILTERS | {"filter", "index"}) - set(_FILTERS[table])):
         raise InvalidRequest(f"Invalid parameter {unknown[0]}: /v1/history/{table} does not support it")
-    if empty := [name for name in ("service", "service-id", "node", "key") if name in params and not params.get(name)]:
+    if empty := [
+        name for name in ("service", "service-id", "node", "key", "kind", "name") if name in params and not params.get(name)
+    ]:
         raise InvalidRequest(f"Invalid parameter {empty[0]}: it is empty. Omit it to get all rows.")
     for first, second in (("after", "cursor"), ("key", "prefix")):
         if first in params and second in params:
@@ -191,6 +204,8 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
         with_node_checks="node-checks" in params,
         key=params.get("key"),
         prefix=params.get("prefix"),
+        kind=params.get("kind"),
+        name=params.get("name"),
         omits_values="keys" in params,
         since=since,
         until=until,
@@ -230,6 +245,7 @@ ROUTES: Final = without_namespaces(
     Route("/v1/history/catalog", {"GET": list_catalog}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/health", {"GET": list_health}, server_decides, originals=CATALOG_READS),
     Route("/v1/history/kv", {"GET": list_keys}, server_decides, originals=("/v1/kv/",)),
+    Route("/v1/history/objects", {"GET": list_objects}, server_decides, originals=_OBJECT_READS),
     # Gaps show only when the agent had no contact to the servers. They must stay open if only some of the others are blocked.
     Route("/v1/history/gaps", {"GET": list_gaps}, server_decides, originals=("/v1/status/leader",)),
 )

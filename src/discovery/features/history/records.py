@@ -4,10 +4,12 @@ Times are Unix times in microseconds. A server sends only the second of a change
 """
 
 from enum import StrEnum
-from typing import Final
+from typing import Final, Self
 
 import msgspec
+from msgspec.structs import replace
 
+from discovery.model.authors import Author
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
@@ -18,7 +20,8 @@ SECOND: Final = 1_000_000
 CHECKS: Final = "checks"
 CATALOG: Final = "catalog"
 KV: Final = "kv"
-TABLES: Final = (CHECKS, CATALOG, KV)
+OBJECTS: Final = "objects"
+TABLES: Final = (CHECKS, CATALOG, KV, OBJECTS)
 
 FOUND: Final = "found"
 """Action of a row with the state that an item had when the recording began, or after a gap. It changed at an earlier time."""
@@ -58,7 +61,19 @@ class _Row(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     action: str
 
 
-class CheckRow(_Row, frozen=True, kw_only=True, gc=False):
+class AuthoredRow(_Row, frozen=True, kw_only=True, gc=False):
+    """Row with the fields of an `Author`. They are empty if it is not known."""
+
+    author_accessor: str = ""
+    author_description: str = ""
+    author_agent: str = ""
+
+    def with_author(self, author: Author | None) -> Self:
+        author = author or Author()
+        return replace(self, author_accessor=author.accessor, author_description=author.description, author_agent=author.agent)
+
+
+class CheckRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
     """Transition of a check. `old_status` is empty if the check is new, and `status` if it was deleted."""
 
     node: str
@@ -87,7 +102,7 @@ class CatalogRow(_Row, frozen=True, kw_only=True, gc=False):
         return _join_names(self.node, self.service_id)
 
 
-class KeyRow(_Row, frozen=True, kw_only=True, gc=False):
+class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
     """Value of a key. It is None if it is empty, or if the key was deleted.
 
     The writer sets `previous_index`: the index of the row with the content directly before, or 0 if the key did not exist.
@@ -104,7 +119,19 @@ class KeyRow(_Row, frozen=True, kw_only=True, gc=False):
         return self.key
 
 
-Row = CheckRow | CatalogRow | KeyRow
+class ObjectRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
+    """Change of a configuration entry, an intention from `source` to `name`, or an object of ACLs. It has no content."""
+
+    kind: str
+    name: str
+    source: str = ""
+
+    @property
+    def item(self) -> str:
+        return f"{self.kind} {self.name} {self.source}"
+
+
+Row = CheckRow | CatalogRow | KeyRow | ObjectRow
 
 
 def _join_names(node: str, name: str) -> str:
@@ -139,6 +166,12 @@ class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
 
     changes: CatalogRows = always(CatalogRows)
     state: CatalogRows | None = None
+
+
+class ObjectChanges(ChangesReply, frozen=True, kw_only=True):
+    """Changes in order, as the reply to a query that waits up to `max_query_time` for those after `min_query_index`."""
+
+    rows: list[ObjectRow] = always(new_list)
 
 
 class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
@@ -186,6 +219,7 @@ class KeyValues(QueryMeta, frozen=True, kw_only=True):
 
 
 HISTORY_CATALOG_CHANGES: Final = Method("History.CatalogChanges", CatalogChangesRequest, CatalogChanges)
+HISTORY_OBJECT_CHANGES: Final = Method("History.ObjectChanges", QueryOptions, ObjectChanges)
 HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, KeyChanges)
 HISTORY_KEY_VALUES: Final = Method("History.KeyValues", KeyValuesRequest, KeyValues)
 SERVER_KEY_CHANGES: Final = Method("History.ServerKeyChanges", KeyChangesRequest, KeyChanges, servers_only=True)

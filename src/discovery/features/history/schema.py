@@ -26,6 +26,8 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
     """Whether to add the checks of the nodes on which the selected instances run."""
     key: str = ""
     prefix: str = ""
+    kind: str = ""
+    name: str = ""
     omits_values: bool = False
     since: int | None = None
     until: int | None = None
@@ -69,6 +71,14 @@ class HistoryReply(Record, frozen=True, kw_only=True):
     recorded_index: int | None = None
 
 
+class ChangeAuthor(Record, frozen=True):
+    """Token of a change as it was then, and the agent that has received the request. What is not known is empty."""
+
+    accessor_id: str
+    description: str
+    agent: str
+
+
 class CheckTransition(Record, frozen=True):
     """Transition of a check. `old_status` is empty for a new check, and `status` for a removed one."""
 
@@ -82,6 +92,7 @@ class CheckTransition(Record, frozen=True):
     old_status: str
     status: str
     output: str
+    author: ChangeAuthor | None = None
 
 
 class CatalogChange(Record, frozen=True):
@@ -106,6 +117,19 @@ class KeyVersion(Record, frozen=True):
     flags: int
     value: bytes | None
     after_gap: bool
+    author: ChangeAuthor | None = None
+
+
+class ObjectChange(Record, frozen=True):
+    """Change of a configuration entry, of an intention from `source` to `name`, or of an object of ACLs."""
+
+    time: str
+    index: int
+    action: str
+    kind: str
+    name: str
+    source: str
+    author: ChangeAuthor | None = None
 
 
 class HealthPeriod(Record, frozen=True):

@@ -3,6 +3,7 @@
 Each row of `checks`, `catalog` and `kv` is the state of an item from `time` until `ended`, the time of the item's next row.
 So the rows with `ended >= A AND time <= B` describe a period, including the state at its start. Rows are removed in the order of
 `ended`. Columns whose names end in `_key` are folded. Times are Unix times in microseconds.
+A row of `objects` is only a change, and ends at its own time.
 """
 
 import sqlite3
@@ -13,7 +14,7 @@ import msgspec
 
 from discovery.model.identifiers import fold
 
-from .records import CATALOG, CHECKS, DELETED, KV, CatalogRow, CheckRow, KeyRow, Row
+from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, AuthoredRow, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 
 FORMAT_VERSION: Final = 1
 FOREVER: Final = 2**62
@@ -23,7 +24,9 @@ _ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow
 _ROW_OVERHEAD_BYTES: Final = 200
 _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
+_AUTHOR: Final = "author_accessor TEXT, author_description TEXT, author_agent TEXT"
 _COLUMNS: Final = {
+    OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
     CATALOG: f"{_NAMES}, kind TEXT",
     # Flags have 64 bits without a sign, which no number of SQLite holds.
@@ -31,7 +34,7 @@ _COLUMNS: Final = {
 }
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
 """SQLite adds `id` to each index."""
-_INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",)}
+_INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name",)}
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
@@ -61,7 +64,8 @@ def build_script() -> str:
     """Return the statements that create all tables in one transaction."""
     parts = [_OTHER_TABLES]
     for name, columns in _COLUMNS.items():
-        parts.append(_TABLE.format(name=name, columns=columns, item=_get_item_column(name), forever=FOREVER))
+        all_columns = columns if name == CATALOG else f"{_AUTHOR}, {columns}"
+        parts.append(_TABLE.format(name=name, columns=all_columns, item=_get_item_column(name), forever=FOREVER))
         indexes = ("time", "ended", *_INDEXES[name])
         parts += [f"CREATE INDEX {name}_{number} ON {name} ({index});" for number, index in enumerate(indexes)]
     identity = "INSERT INTO meta VALUES ('id', lower(hex(randomblob(16))));"
@@ -74,6 +78,13 @@ def _get_item_column(table: str) -> str:
 
 def estimate_bytes(row: Row) -> int:
     """Return the approximate space that a row needs. Names are repeated in columns and indexes."""
+    author = row.author_accessor + row.author_description + row.author_agent if isinstance(row, AuthoredRow) else ""
+    return _estimate_content_bytes(row) + len(author.encode())
+
+
+def _estimate_content_bytes(row: Row) -> int:
+    if isinstance(row, ObjectRow):
+        return _ROW_OVERHEAD_BYTES + 3 * len(row.item.encode())
     if isinstance(row, KeyRow):
         return _ROW_OVERHEAD_BYTES + 3 * len(row.key.encode()) + len(row.value or b"")
     names = len(f"{row.item}{row.service}{row.service_id}".encode())
@@ -97,6 +108,8 @@ def _to_columns(row: Row) -> dict[str, object]:
     columns.update(ended=row.time if row.action == DELETED else FOREVER, bytes=estimate_bytes(row))
     if isinstance(row, KeyRow):
         columns.update(flags=str(row.flags))
+    elif isinstance(row, ObjectRow):
+        columns.update(item=row.item, ended=row.time)
     else:
         columns.update(item=row.item, node_key=fold(row.node), service_key=fold(row.service), service_id_key=fold(row.service_id))
     return columns

@@ -21,7 +21,7 @@ from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService, summarize
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES, AccessControl
 from discovery.state.lookup import require_uuid
-from discovery.tasks import runtime
+from discovery.tasks import authors, runtime
 from discovery.telemetry import fields
 
 from . import schema
@@ -198,5 +198,6 @@ async def _log_out(service: AclService, request: schema.LogoutRequest) -> bool:
         raise PermissionDenied("Permission denied")
     if not (token.local or service.is_primary):
         return await service.forward_to_primary(schema.ACL_LOGOUT, request)
+    authors.set_token(token.accessor, token.description)
     await service.server.propose(AclDelete(tokens=[token.accessor]))
     return True

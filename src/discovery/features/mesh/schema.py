@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.discovery_chain import Chain
 from discovery.model.gateway_services import GatewayService, Named
@@ -388,10 +389,12 @@ class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
 
 class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
     request: ConfigEntryRequest
+    author: Author | None = None
 
 
 class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
     request: IntentionRequest
+    author: Author | None = None
 
 
 class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):

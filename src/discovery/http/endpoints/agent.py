@@ -19,6 +19,7 @@ from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.reply import Reply, header, to_json
 from discovery.http.routes import Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
+from discovery.model.authors import WITHOUT_TOKEN
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.filters.evaluation import compile_filter
@@ -239,7 +240,7 @@ async def reload(context: RequestContext) -> Reply:
 
 @documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
-    context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"))
+    context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"), _name_token(context))
     return await _reply_when_synced(context)
 
 
@@ -247,6 +248,11 @@ async def _reply_when_synced(context: RequestContext) -> Reply:
     """Confirm a change when it is in the catalog, as Consul does: clients query the catalog right after the response."""
     await context.wait_for_servers(context.api.agent.wait_for_sync())
     return DONE
+
+
+def _name_token(context: RequestContext) -> str:
+    """Return the `switched_by` of a change of maintenance mode."""
+    return context.token or WITHOUT_TOKEN
 
 
 def _parse_enable(context: RequestContext) -> bool:
@@ -344,7 +350,7 @@ async def deregister_service(context: RequestContext) -> Reply:
 async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
-    context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"))
+    context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"), _name_token(context))
     return await _reply_when_synced(context)
 
 
@@ -439,7 +445,8 @@ async def run_check(context: RequestContext) -> Reply:
 )
 async def drain_service(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
-    context.api.services.drain_service(service_id, parse_drain_seconds(context.params.get("wait")), context.params.get("reason"))
+    wait = parse_drain_seconds(context.params.get("wait"))
+    context.api.services.drain_service(service_id, wait, context.params.get("reason"), _name_token(context))
     return DONE
 
 

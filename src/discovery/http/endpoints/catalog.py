@@ -57,7 +57,7 @@ _deregister_body: Final = Decoder(DeregisterBody)
 async def register(context: RequestContext) -> Reply:
     body = await context.decode_body(_register_body)
     context.require_addressable(body.node, body.service.service if body.service else "")
-    request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, node=body.node)
+    request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, switched_by="")
     await context.call(methods.CATALOG_REGISTER, request)
     return context.boolean_reply(True)
 

@@ -297,6 +297,7 @@ class KeyRequests:
         request = KVSRequest(
             datacenter=self._datacenter,
             token=template.token or self._tokens.default,
+            received_by=self._api.receiver,
             op="set" if method == b"PUT" else "delete",
             dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
         )

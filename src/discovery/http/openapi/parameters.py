@@ -61,6 +61,10 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
         {"type": "string", "enum": ["trace", "debug", "info", "warn", "err", "error"]}, "Lowest level of the lines to return."
     ),
     "max_stale": _parameter(_DURATION, "Let any server reply whose data is not older than this."),
+    "kind-of-object": {
+        "name": "kind",
+        **_parameter(_TEXT, "Kind of a configuration entry, or intention, token, policy or role."),
+    },
     "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),

@@ -23,6 +23,7 @@ from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, compress_in_thread, is_compressed_in_thread, to_json
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
+from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.model.feature import Schema
@@ -86,6 +87,7 @@ class ApiServices:
         self.options = options
         self.identities = identities
         self.access = access or AccessOptions()
+        self.receiver = name_receiver(agent.node_name, agent.datacenter)
         self.clock = runtime.current().clock
         self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=self.clock.monotonic)
         self.watched_lists = WatchedLists()
@@ -307,6 +309,8 @@ class RequestContext:
         """Call an RPC method, and return its reply. Raises `DiscoveryError`."""
         if isinstance(request, QueryOptions):
             return self._query(method, request)
+        if method.write and hasattr(request, "received_by"):
+            request = replace(request, received_by=self.api.receiver)
         return self.wait_for_servers(self.api.delegate.call(method, request))
 
     async def wait_for_servers(self, pending: Awaitable[T]) -> T:

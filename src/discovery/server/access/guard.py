@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
+from discovery.acl.identity import UNKNOWN_ACCESSOR, Identity, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
@@ -16,7 +16,7 @@ from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.state.store import StateStore
-from discovery.tasks import interrupted_by, release_in_steps
+from discovery.tasks import authors, interrupted_by, release_in_steps
 
 from .call import Call, Rule, identify_query, select
 from .catalog_reads import may_hide_instances, sees_instance
@@ -68,6 +68,8 @@ class Guard:
         if rule.is_open or rule.servers_only or rule.checks_itself:
             return await run(method, request, *details)
         call = await self._check(rule, request)
+        if method.write:
+            authors.set_token(call.identity.known_accessor, call.identity.description)
         if rule.find_refusals is not None and (refusals := await rule.find_refusals(call)) is not None:
             return WatchedReply(refusals)
         prepared = rule.prepare(call) if rule.prepare is not None else request
@@ -111,16 +113,17 @@ class Guard:
         is_raised = self._is_main_group and rule.filter and not rule.keeps_index and isinstance(call.request, QueryOptions)
         return call.identity.changed_index if is_raised else 0
 
-    def check_now(self, rule: Rule, request: Any) -> bool:
-        """Check a request whose rule has no filter. No entry may be half applied. Raises `PermissionDenied`.
+    def check_now(self, rule: Rule, request: Any) -> Identity | None:
+        """Check a request whose rule has no filter, and return its token. Raises `PermissionDenied`.
 
-        Return False if `execute` has to decide, because another datacenter may know the token, or the rule changes the request.
+        No entry may be half applied.
+        Return None if `execute` has to decide, because another datacenter may know the token, or the rule changes the request.
         """
         call = self._identify_now(request.token, request)
         if call is None:
-            return False
+            return None
         rule.check(call)
-        return rule.prepare is None or rule.prepare(call) is request
+        return call.identity if rule.prepare is None or rule.prepare(call) is request else None
 
     def hide_entries(self, entries: list[DirEntry | None], token: str) -> list[DirEntry | None]:
         """Replace the entries that a token may not read by None. No log entry may be half applied."""

@@ -19,7 +19,7 @@ from discovery.server.access.call import READ, SELF_CHECKED, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
-from discovery.tasks import runtime
+from discovery.tasks import authors, runtime
 
 T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=Request)
@@ -114,6 +114,7 @@ class AclService:
             await self.server.access_duty.wait_until_ready()
         identity = await self.resolver.resolve(request.token)
         identity.require(ACL, access)
+        authors.set_token(identity.known_accessor, identity.description)
         return identity
 
     def find_caller(self, request: Request) -> TokenRow:

@@ -1,6 +1,7 @@
 """`Catalog.*`, `Health.*` and the other reads of nodes, services and checks. The error texts are Consul's."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
@@ -12,8 +13,9 @@ from discovery.acl.permissions import NODE, SERVICE
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.commands import RegisterMany, encode_registration
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, ServiceNode, misuses_reserved_id
@@ -31,7 +33,7 @@ from discovery.state.lookup import validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import Pauses, in_batches
+from discovery.tasks import Pauses, authors, in_batches
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
@@ -52,11 +54,11 @@ def install(server: ServerContext) -> None:
         partial(_register_many, server),
         rule=Rule(find_refusals=catalog_writes.find_refused_registrations),
     )
-    server.add_write(
+    server.add_endpoint(
         methods.CATALOG_DEREGISTER,
-        _validate_deregister,
+        partial(_deregister, server),
         rule=Rule(check=catalog_writes.check_deregistration),
-        duration=server.metrics.catalog_deregister,
+        is_write=True,
     )
     server.add_read(
         methods.CATALOG_LIST_NODES,
@@ -184,12 +186,33 @@ def install(server: ServerContext) -> None:
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
     command = _validate_register(request)
+    await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
     if not server.store.is_registered(command.request):
         await server.propose(command, server.metrics.catalog_register)
     return r.Empty()
+
+
+async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.Empty:
+    command = _validate_deregister(request)
+    await _correct_author(server, request)
+    await server.propose(command, server.metrics.catalog_deregister)
+    return r.Empty()
+
+
+async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.DeregisterRequest) -> None:
+    """Name who has asked for a change of the catalog. An agent syncs with a token that need not be theirs."""
+    if not request.received_by:
+        authors.set_author(None)
+    elif request.switched_by.startswith(COMMAND_PREFIX):
+        authors.set_author(server.command_authors.get(request.switched_by))
+    elif request.switched_by:
+        authors.set_token("", "")
+        with suppress(DiscoveryError):
+            identity = await server.identities.resolve(request.switched_by)
+            authors.set_token(identity.known_accessor, identity.description)
 
 
 def _validate_register(request: r.RegisterRequest) -> c.Register:
@@ -202,13 +225,14 @@ def _validate_register(request: r.RegisterRequest) -> c.Register:
     service = validate_service(request.service) if request.service is not None else None
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
-    return c.Register(replace(request, token="", service=service, check=None, checks=checks or None), current_time())
+    stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
+    return c.Register(stored, current_time())
 
 
 def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
     if not request.node:
         raise InvalidRequest("Must provide node")
-    return c.Deregister(replace(request, token=""))
+    return c.Deregister(replace(request, token="", switched_by="", received_by=""))
 
 
 def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:

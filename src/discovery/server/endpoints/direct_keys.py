@@ -3,7 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from discovery.acl.identity import EVERYONE
 from discovery.model import methods
+from discovery.model.authors import build_author
 from discovery.model.commands import KV
 from discovery.model.delegate import KeyRouter
 from discovery.model.errors import DiscoveryError, Moved, NoLeader
@@ -146,10 +148,15 @@ class ServerKeys:
         if request.op == "lock" or len(request.dir_ent.value or b"") > _MAX_VALUE_BYTES:
             return None
         try:
-            if self._guard is not None and (self._replica.is_applying or not self._guard.check_now(self._write_rule, request)):
+            if self._guard is None:
+                identity = EVERYONE
+            elif self._replica.is_applying or (checked := self._guard.check_now(self._write_rule, request)) is None:
                 return None
+            else:
+                identity = checked
             require_writable(self._store, request.op, request.dir_ent)
-            return validate_kv(request)
+            author = build_author(identity.accessor_id, identity.description, request.received_by, self._dispatcher.datacenter)
+            return validate_kv(request, author)
         except DiscoveryError as error:
             # With its traceback, the error would refer to the list that contains it, and both would remain in memory.
             return error.with_traceback(None)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.authors import Author
 from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
@@ -114,14 +115,14 @@ def require_writable(store: StateStore, verb: str, entry: DirEntry) -> None:
         store.kv.owner.check_write(verb, entry.key, entry.value)
 
 
-def validate_kv(request: r.KVSRequest) -> c.KV:
+def validate_kv(request: r.KVSRequest, author: Author | None = None) -> c.KV:
     """Return the command for a write. Raises `InvalidRequest`."""
     entry = request.dir_ent
     if request.op not in KV_OPERATIONS:
         raise InvalidRequest(f"Invalid KVS operation '{request.op}'")
     if not entry.key and request.op != "delete-tree":
         raise InvalidRequest("Must provide key")
-    return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
+    return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session, author)
 
 
 def _require_known_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:

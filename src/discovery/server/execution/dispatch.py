@@ -41,6 +41,7 @@ from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, join_in_steps, run_in_steps, runtime
+from discovery.tasks.authors import track_author
 from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
@@ -103,7 +104,7 @@ class Dispatcher:
         metrics: Metrics,
         guard: Guard | None = None,
     ) -> None:
-        self._datacenter = datacenter
+        self.datacenter = datacenter
         self._replica = replica
         self._store = store
         self._load_method = load_method
@@ -156,7 +157,7 @@ class Dispatcher:
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a request where it belongs. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
-        if has_selection(request, self._datacenter):
+        if has_selection(request, self.datacenter):
             await self._load_method(method)
             read = self.endpoints[method].read if method in self.endpoints else None
             if read is not None and read.selection is not None:
@@ -166,14 +167,14 @@ class Dispatcher:
                     request,
                     selection=read.selection,
                     field=read.field,
-                    datacenter=self._datacenter,
+                    datacenter=self.datacenter,
                     coordinates=self._store.coordinates,
                 )
         datacenter = getattr(request, "datacenter", "")
-        if datacenter and datacenter != self._datacenter:
+        if datacenter and datacenter != self.datacenter:
             if method.servers_only:
                 # The receiver would check the address of this server instead of that of the caller.
-                raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
+                raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self.datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
         router, started = self.key_router, runtime.monotonic()
         if router is not None and method in router.methods and router.takes(method, request):
@@ -221,9 +222,10 @@ class Dispatcher:
                     return forwarded.reply
             # The reply has the indexes of other Raft groups.
             rule = replace(self.endpoints[method].rule, keeps_index=True)
-            reply: Reply = (await self._guard.execute(rule, run_unwatched, method, request)).reply
+            checked = self._guard.execute(rule, run_unwatched, method, request)
+            reply: Reply = (await track_author(checked, request, self.datacenter)).reply
             return reply
-        return await run(method, request)
+        return await track_author(run(method, request), request, self.datacenter)
 
     async def execute_in_group(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a request in the Raft group of this dispatcher. Raises what `call_watched` does, and `Moved`."""
@@ -256,13 +258,13 @@ class Dispatcher:
         """Execute a read of the store if this server may do so at once, else return None. See `model.delegate.Delegate`."""
         replica, endpoint = self._replica, self.endpoints.get(method)
         read = None if endpoint is None else endpoint.read
-        if read is None or self._guard is not None or request.datacenter not in ("", self._datacenter):
+        if read is None or self._guard is not None or request.datacenter not in ("", self.datacenter):
             return None
         if (
             request.min_query_index
             or request.require_consistent
             or replica.is_applying
-            or has_selection(request, self._datacenter)
+            or has_selection(request, self.datacenter)
         ):
             return None
         if read.long is not None and read.long.is_long(self._store, request):
@@ -322,8 +324,10 @@ class Dispatcher:
     ) -> Awaitable[WatchedReply[Reply]]:
         """Execute a request on this server by `run(method, request, *details)`, if its token permits it."""
         if self._guard is None:
-            return run(method, request, *details)
-        return self._guard.execute(self.endpoints[method].rule, run, method, request, *details)
+            execution = run(method, request, *details)
+        else:
+            execution = self._guard.execute(self.endpoints[method].rule, run, method, request, *details)
+        return track_author(execution, request, self.datacenter) if method.write else execution
 
     async def _execute_locally(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         handler = self.endpoints[method].handler

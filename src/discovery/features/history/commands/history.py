@@ -39,10 +39,23 @@ def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> No
     ]
     if not filters:
         tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
+        tables.append(with_type("object", reader.read_unless_blocked("objects", count)))
     print_timeline(args, reader, merge(*tables), ("Node", "Instance", "Object", "Change", "Output"), _format_change)
 
 
+def _show_objects(args: Arguments) -> None:
+    reader = Reader(args)
+    rows = reader.read("objects", {"kind": args.text("kind"), "name": args.text("name")}, count_needed_rows(args))
+    print_timeline(args, reader, with_type("object", rows), ("Object", "Change"), lambda row: (_name_object(row), row["Action"]))
+
+
+def _name_object(row: Row) -> str:
+    return f"{row['Kind']} {row['Source']} => {row['Name']}" if row["Source"] else f"{row['Kind']} {row['Name']}"
+
+
 def _format_change(row: Row) -> tuple[str, ...]:
+    if row["Type"] == "object":
+        return "-", "-", _name_object(row), row["Action"], ""
     if row["Type"] == "key":
         return "-", "-", f"key {row['Key']}", row["Action"], ""
     place = row["Node"], row["ServiceID"] or "-"
@@ -59,12 +72,26 @@ HISTORY: Final = Group(
     {
         "all": Action(
             "history all [options]",
-            "Shows the changes of all services, nodes, checks and recorded keys",
+            "Shows the changes of all services, nodes, checks, recorded keys and objects",
             lambda args: _show_changes(args, {}, {}),
             LIST_FLAGS,
         ),
         "node": Action(
             "history node [options] NAME", "Shows the changes of a node, its services and its checks", _show_node, LIST_FLAGS
+        ),
+        "objects": Action(
+            "history objects [options]",
+            "Shows the changes of configuration entries, intentions, tokens, policies and roles",
+            _show_objects,
+            (
+                *LIST_FLAGS,
+                Flag("kind", help="Only kind to show, such as service-defaults, intention or policy.", refuses_empty=True),
+                Flag(
+                    "name",
+                    help="Only name to show. For an intention its destination, for a token its accessor.",
+                    refuses_empty=True,
+                ),
+            ),
         ),
         "service": Action(
             "history service [options] NAME",

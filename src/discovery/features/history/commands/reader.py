@@ -1,5 +1,6 @@
 """Requests to `/v1/history/`, and the flags that the commands share."""
 
+import sys
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
@@ -14,6 +15,7 @@ Row: TypeAlias = dict[str, Any]
 """Row of a response. Times have a fixed width, so they can be compared as text."""
 
 _PAGE_ROWS: Final = 1000
+_BLOCKED: Final = "is blocked by agent configuration"
 _TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m or 7d."
 
 SOURCE_FLAGS: Final = (
@@ -57,6 +59,15 @@ class Reader:
             if not cursor:
                 self.recorded_index = page.get("RecordedIndex", self.recorded_index)
             yield from page["Rows"]
+
+    def read_unless_blocked(self, table: str, page_rows: int) -> Iterator[Row]:
+        """Yield rows like `read`, or none if the agent's `block_endpoints` closes the table."""
+        try:
+            yield from self.read(table, {}, page_rows)
+        except CommandError as error:
+            if _BLOCKED not in str(error):
+                raise
+            print(f"The changes of {table} are missing: the agent blocks /v1/history/{table}.", file=sys.stderr)
 
     def list_gaps(self, period: Params) -> list[Row]:
         """Return the gaps in the tables that were read, the one that ended last first. Raises `CommandError`."""

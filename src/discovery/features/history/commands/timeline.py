@@ -71,11 +71,20 @@ def _list_gaps_of_key(versions: list[Row], gaps: list[Row], start: str) -> list[
 
 
 def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]) -> None:
-    changes = [(format_time(row["Time"]), *map(escape_unprintable, to_cells(row))) for row in rows if row["Type"] != "gap"]
-    lines = iter(format_table([("Time", *header), *changes]).split("\n"))
+    changes = [(format_time(row["Time"]), *_describe_author(row), *to_cells(row)) for row in rows if row["Type"] != "gap"]
+    table = [("Time", "Token", "Agent", *header), *(tuple(map(escape_unprintable, cells)) for cells in changes)]
+    has_authors = any("Author" in row for row in rows)
+    lines = iter(format_table(table if has_authors else [(cells[0], *cells[3:]) for cells in table]).split("\n"))
     print(next(lines))
     for row in rows:
         print(f"{format_time(row['Time'])}  -- {describe_gap(row)}" if row["Type"] == "gap" else next(lines).rstrip())
+
+
+def _describe_author(row: Row) -> tuple[str, str]:
+    """Return the token and the agent of a change."""
+    author = row.get("Author") or {}
+    token, description = author.get("AccessorID") or "-", author.get("Description")
+    return f"{token} ({shorten(description)})" if description else token, author.get("Agent") or "-"
 
 
 def describe_gap(gap: Row) -> str:

@@ -1,10 +1,17 @@
 """Rows that a token may read. The rules are those of health queries and of the KV store."""
 
 from discovery.acl.identity import Identity
-from discovery.acl.permissions import KEY, NODE, SERVICE, Access
-from discovery.features.history.records import CATALOG, CHECKS, KV
+from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
+from discovery.features.history.records import CATALOG, CHECKS, KV, OBJECTS
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.model.identifiers import fold
+from discovery.server.access.entries import PUBLIC_KINDS, find_read_permission
+from discovery.state.acl import OBJECT_KINDS
+
+
+def sees_authors(identity: Identity) -> bool:
+    """Return whether a token may read authors. Report mode must not list `acl:read` as missing for each reader of the history."""
+    return identity.authorizer.actual.allows(ACL, Access.READ, "")
 
 
 class Visibility:
@@ -43,8 +50,17 @@ class Visibility:
             return self._authorizer.allows(KEY, self._key_access, names[0])
         if self._request.table == GAPS:
             return any(map(self._sees_part_of, names[0].split()))
+        if self._request.table == OBJECTS:
+            return self._sees_object(*names)
         node, service, service_id = names
         return self._may_read(NODE, node) and (not service_id or self._may_read(SERVICE, service))
+
+    def _sees_object(self, kind: str, name: str) -> bool:
+        if kind in OBJECT_KINDS:
+            return self._authorizer.actual.allows(ACL, Access.READ, "")
+        if kind == INTENTION:
+            return self._may_read(INTENTION, name)
+        return kind in PUBLIC_KINDS or self._authorizer.allows(*find_read_permission(kind, name))
 
     def _sees_part_of(self, table: str) -> bool:
         """Return whether the table can have rows for this token. Only then a gap in it concerns the token."""
@@ -53,6 +69,8 @@ class Visibility:
             return True
         if table in (CHECKS, CATALOG):
             return authorizer.allows_any(Access.READ, (NODE,))
+        if table == OBJECTS:
+            return authorizer.allows_any(Access.READ, (ACL, SERVICE, INTENTION, MESH, OPERATOR))
         return any(authorizer.allows_part_of_tree(Access.READ, prefix) for prefix in self._kv_prefixes)
 
     def _may_read(self, resource: str, name: str) -> bool:

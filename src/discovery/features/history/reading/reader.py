@@ -22,7 +22,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches, runtime
 
 from . import health
-from .access import Visibility
+from .access import Visibility, sees_authors
 from .selection import Selection, find_start
 
 T = TypeVar("T")
@@ -96,7 +96,7 @@ class HistoryReader:
             position = remaining[0] - ids.step if remaining else ids[-1]
         return HistoryReply(
             node=self._node,
-            rows=await self._run(partial(selection.encode, ids=page)),
+            rows=await self._run(partial(selection.encode, ids=page, with_authors=sees_authors(identity))),
             cursor=cursors.encode(position or 0),
             more=bool(remaining),
             reset=is_foreign,

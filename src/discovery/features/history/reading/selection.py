@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.features.history import schema
-from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, TABLES, Gap
+from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, OBJECTS, TABLES, Gap
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.identifiers import fold
@@ -42,13 +43,17 @@ def _build_gap(start: str, end: str, reason: str, tables: str) -> schema.History
     return schema.HistoryGap(start, end, reason, tables.split())
 
 
+def _add_author(row: msgspec.Struct, author: list[str] | None) -> msgspec.Struct:
+    return replace(row, author=schema.ChangeAuthor(*author)) if author and any(author) else row
+
+
 class Table(NamedTuple):
     """`names` are the columns that decide whether a row is visible. `build` converts `columns` to a row of the API."""
 
     source: str
     names: str
     columns: str
-    build: Callable[..., object]
+    build: Callable[..., Any]
 
 
 _CATALOG_NAMES: Final = "node, service, service_id"
@@ -69,6 +74,7 @@ _TABLES: Final = {
     ),
     CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}", schema.CatalogChange),
     KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value)), {_AFTER_GAP}", _build_key_row),
+    OBJECTS: Table(OBJECTS, "kind, name", f"{_CHANGE}, kind, name, source", schema.ObjectChange),
     GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", f"{_PERIOD}, reason, tables", _build_gap),
 }
 
@@ -89,6 +95,8 @@ class Selection:
             "service_id": fold(request.service_id),
             "key": request.key,
             "prefix": request.prefix.encode(),
+            "kind": request.kind,
+            "name": request.name,
             "omits_values": request.omits_values,
             "gap_start": open_gap and open_gap.start_time,
             "gap_end": open_gap and max(open_gap.end_time, runtime.time_ns() // 1000),
@@ -132,15 +140,17 @@ class Selection:
         rows = self._query(connection, f"SELECT json_group_array(json_array({columns})) FROM ({matching})", bounds)
         return rows, ids[ids.index(rows[-1][0]) + 1 :] if len(rows) == _STEP_ROWS else ids[_STEP_IDS:]
 
-    def encode(self, connection: sqlite3.Connection, ids: list[int]) -> bytes:
+    def encode(self, connection: sqlite3.Connection, ids: list[int], *, with_authors: bool) -> bytes:
         """Return the rows with these ids as JSON."""
         table = self._table
+        has_authors = with_authors and table.source in (CHECKS, KV, OBJECTS)
+        author = "json_array(author_accessor, author_description, author_agent)" if has_authors else "NULL"
         statement = (
-            f"SELECT json_group_array(json_array(id, {table.columns})) FROM {table.source} "
+            f"SELECT json_group_array(json_array(id, {author}, {table.columns})) FROM {table.source} "
             "WHERE id IN (SELECT value FROM json_each(:ids))"
         )
         rows = self._query(connection, statement, {**self._parameters, "ids": str(ids)})
-        return msgspec.json.encode([table.build(*row[1:]) for row in rows])
+        return msgspec.json.encode([_add_author(table.build(*row[2:]), row[1]) for row in rows])
 
     def _query(self, connection: sqlite3.Connection, statement: str, parameters: dict[str, object]) -> list[_Columns]:
         (text,) = connection.execute(statement, parameters).fetchone()
@@ -164,6 +174,9 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
     if request.table == KV:
         by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
         return conditions + [condition for condition, value in by_key.items() if value]
+    if request.table == OBJECTS:
+        by_object = {"kind = :kind": request.kind, "name = :name": request.name}
+        return conditions + [condition for condition, value in by_object.items() if value]
     by_name = {"node_key = :node": request.node, "service_key = :service": request.service}
     by_name["service_id_key = :service_id"] = request.service_id
     names = " AND ".join(condition for condition, value in by_name.items() if value) or "1"

@@ -13,10 +13,11 @@ from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.model.errors import DiscoveryError
+from discovery.model.requests import QueryOptions
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
-from .writer import CATALOG_TABLES, KEY_TABLES, Position, Progress, Writer
+from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Progress, Writer
 
 _log = logging.getLogger(__name__)
 
@@ -40,6 +41,7 @@ class Source(Protocol):
         """Return whether later replies include all writes that ended before this call."""
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges: ...
+    async def read_objects(self, request: QueryOptions) -> r.ObjectChanges: ...
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges: ...
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues: ...
 
@@ -101,6 +103,22 @@ class Followers:
                 await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
             position, is_resuming = progress.position, is_resuming and reply.state is None
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
+
+    async def follow_objects(self, position: Position | None) -> None:
+        """Record the changes of configuration entries, intentions and ACLs after `position`."""
+        is_resuming = True
+        while True:
+            request = QueryOptions(
+                min_query_index=position.index if position else 0, max_query_time=_NO_WAIT if is_resuming else self._wait_ns
+            )
+            current_at = self._current_at
+            reply = await self._source.read_objects(request)
+            is_denied = reply.loss == r.Reason.PERMISSION_DENIED
+            reason = self._interruption if is_resuming and reply.loss and not is_denied else reply.loss
+            progress = _measure_progress(position, reply, current_at, reason, OBJECT_TABLES)
+            await self._submit(partial(self._writer.add_objects, reply.rows, progress), len(reply.rows) * _ROW_BYTES)
+            position, is_resuming = progress.position, False
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     async def follow_keys(self, position: Position | None, parts: dict[str, Position]) -> None:
         """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`."""

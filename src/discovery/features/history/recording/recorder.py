@@ -20,7 +20,7 @@ from discovery.telemetry import Metrics, fields
 
 from .followers import Followers, Source, read_clock
 from .limits import check_free_space
-from .writer import CATALOG_TABLES, KEY_TABLES, Position, Writer
+from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer
 
 _log = logging.getLogger(__name__)
 
@@ -74,6 +74,7 @@ class Recorder:
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
+        objects = await self._store.run(lambda _connection: writer.read_position(OBJECT_TABLES))
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
         if catalog is not None:
             await followers.wait_until_current()
@@ -81,6 +82,7 @@ class Recorder:
         async with asyncio.TaskGroup() as group:
             group.create_task(followers.follow_catalog(catalog))
             group.create_task(followers.follow_keys(keys, parts))
+            group.create_task(followers.follow_objects(objects))
             group.create_task(self._write(writer))
             await followers.confirm_periodically()
 

@@ -7,22 +7,24 @@ from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from itertools import takewhile
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import KEY, NODE, SERVICE
+from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE
 from discovery.features.history import records as r
+from discovery.features.history.reading.access import sees_authors
 from discovery.model.query import Topic
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, DirEntry, HealthCheck, Node, NodeService
+from discovery.model.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state import catalog
-from discovery.state.change_feed import Transition
+from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
 from discovery.state.tables import Steps
 from discovery.state.watches import PREFIX
-from discovery.tasks import run_in_steps, runtime
+from discovery.tasks import in_batches, run_in_steps, runtime
 
 MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
@@ -34,6 +36,8 @@ _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
 def install_catalog_read(server: GroupContext) -> None:
     server.add_endpoint(r.HISTORY_CATALOG_CHANGES, ChangeSource(server).read_catalog, rule=_require(server, _check_catalog))
+    rule = Rule(filter=_hide_objects, keeps_index=True)
+    server.add_endpoint(r.HISTORY_OBJECT_CHANGES, ChangeSource(server).read_objects, rule=rule)
 
 
 def install_key_reads(group: GroupContext) -> None:
@@ -46,7 +50,28 @@ def install_key_reads(group: GroupContext) -> None:
 
 def _require(group: GroupContext, check: Callable[[Call], None]) -> Rule:
     """Return the rule for client agents. It refuses a token that cannot read everything, so that no row is missing silently."""
-    return Rule() if group.access.report_only else Rule(check=check)
+    rule = Rule(filter=_hide_authors, keeps_index=True)
+    return rule if group.access.report_only else replace(rule, check=check)
+
+
+async def _hide_authors(call: Call, reply: Any) -> Any:
+    async def hide(rows: Sequence[r.AuthoredRow]) -> list[Any]:
+        return [row.with_author(None) async for batch in in_batches(rows) for row in batch]
+
+    if sees_authors(call.identity):
+        return reply
+    if isinstance(reply, r.CatalogChanges):
+        return replace(reply, changes=replace(reply.changes, checks=await hide(reply.changes.checks)))
+    return replace(reply, rows=await hide(reply.rows)) if isinstance(reply, r.KeyChanges) else reply
+
+
+async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
+    """Report a gap to a token that cannot read all objects. A refusal would stop the rest of the history too."""
+    rules = call.identity.authorizer.actual
+    sees_all = all(rules.allows_all(each, READ) for each in (SERVICE, INTENTION))
+    if sees_all and sees_authors(call.identity) and all(rules.allows(each, READ, "") for each in (OPERATOR, MESH)):
+        return reply
+    return r.ObjectChanges(index=reply.index, loss=r.Reason.PERMISSION_DENIED.value)
 
 
 def _check_catalog(call: Call) -> None:
@@ -90,6 +115,21 @@ class ChangeSource:
         changes = await run_in_steps(_describe_transitions(page))
         return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
 
+    async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
+        store, after = self._store, request.min_query_index
+        await self._server.replica.finish_entry()
+        if store.feed.list_objects_after(after) == [] and after <= store.index:
+            await self._wait([OBJECTS], self._limit_wait(request.max_query_time))
+        index, changes = store.index, store.feed.list_objects_after(after)
+        if loss := self._find_loss(after, is_complete=changes is not None):
+            return r.ObjectChanges(index=index, loss=loss)
+        rows = [_describe_object(change) async for batch in in_batches(changes or ()) for change in batch]
+        return r.ObjectChanges(index=index, rows=rows)
+
+    def _add_authors(self, reply: r.KeyChanges) -> r.KeyChanges:
+        authors = self._store.feed.list_key_authors([row.state_index for row in reply.rows])
+        return replace(reply, rows=[row.with_author(author) for row, author in zip(reply.rows, authors, strict=True)])
+
     async def _read_state(self) -> r.CatalogRows:
         """Return all items as they are at the call. Rows never change, so copies of the tables suffice."""
         tables = self._store.catalog
@@ -110,7 +150,7 @@ class ChangeSource:
                 return r.KeyChanges(index=store.index, loss=loss, excluded=excluded)
             changes = [change for change in store.feed.list_keys_after(after) if change[1].startswith(prefixes)]
             if changes or runtime.monotonic() >= deadline:
-                return replace(self._describe_keys(changes[::-1]), excluded=excluded)
+                return self._add_authors(replace(self._describe_keys(changes[::-1]), excluded=excluded))
             after = store.index
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
 
@@ -201,7 +241,8 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
         row, changed_at = new or old, _parse_time(transition.time)
         if isinstance(row, HealthCheck):
             old_status = old.status if isinstance(old, HealthCheck) else ""
-            rows.checks.append(_describe_check(row, action, transition.index, changed_at, old_status))
+            check = _describe_check(row, action, transition.index, changed_at, old_status)
+            rows.checks.append(check.with_author(transition.author) if _is_maintenance(row) else check)
         elif row is not None and old != new:
             # A comparison with the state recognizes a registration by the index in its row.
             index = transition.index if new is None else new.modify_index
@@ -226,9 +267,19 @@ def _describe_state(
     return rows
 
 
+def _describe_object(change: ObjectChange) -> r.ObjectRow:
+    action = r.CREATED if not change.existed else r.MODIFIED if change.exists else r.DELETED
+    kind, _, name, source = change.object
+    row = r.ObjectRow(time=_parse_time(change.time), state_index=change.index, action=action, kind=kind, name=name, source=source)
+    return row.with_author(change.author)
+
+
+def _is_maintenance(check: HealthCheck) -> bool:
+    return check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
+
+
 def _describe_check(check: HealthCheck, action: str, index: int, changed_at: int = 0, old_status: str = "") -> r.CheckRow:
-    is_maintenance = check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
-    status, output = ("", "") if action == r.DELETED else (check.status, check.notes if is_maintenance else check.output)
+    status, output = ("", "") if action == r.DELETED else (check.status, check.notes if _is_maintenance(check) else check.output)
     return r.CheckRow(
         time=changed_at,
         state_index=index,

@@ -24,6 +24,7 @@ _log = logging.getLogger(__name__)
 
 CATALOG_TABLES: Final = (r.CHECKS, r.CATALOG)
 KEY_TABLES: Final = (r.KV,)
+OBJECT_TABLES: Final = (r.OBJECTS,)
 _PART_POSITIONS: Final = "positions of parts"
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
@@ -117,6 +118,16 @@ class Writer:
                 self._add_gap(r.Gap(start_time=previous.time, end_time=now, reason=r.Reason.SNAPSHOT, tables=r.TABLES))
         self._add_differences(r.CATALOG, catalog, now)
         self._add_differences(r.CHECKS, checks, now)
+
+    # --- Objects ---
+
+    def add_objects(self, rows: Sequence[r.ObjectRow], progress: Progress) -> None:
+        with self._transaction():
+            self._add_rows(r.OBJECTS, rows, progress.now)
+            self._advance(OBJECT_TABLES, replace(progress, gap=None))
+            # A missing permission extends one gap, and must not fill the log.
+            if progress.gap is not None and self._store_gap(progress.gap):
+                self.new_gaps.append(progress.gap)
 
     # --- Keys ---
 
@@ -304,11 +315,15 @@ def _summarize(row: r.Row | None) -> object:
         return None
     if isinstance(row, r.CheckRow):
         return row.status, row.service, row.service_id
+    if isinstance(row, r.ObjectRow):
+        return row.state_index
     return (row.value, row.flags) if isinstance(row, r.KeyRow) else (row.state_index, row.service)
 
 
 def _describe_deletion(row: r.Row, index: int) -> r.Row:
     row = replace(row, time=0, state_index=index, action=r.DELETED)
+    if isinstance(row, r.AuthoredRow):
+        row = row.with_author(None)
     if isinstance(row, r.CheckRow):
         return replace(row, old_status=row.status, status="", output="")
     return replace(row, value=None, flags=0, previous_index=None) if isinstance(row, r.KeyRow) else row

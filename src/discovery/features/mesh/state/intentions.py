@@ -13,16 +13,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.permissions import INTENTION
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.service_rules import format_errors
-from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
+from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
 from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.lookup import error_context, require_uuid
-from discovery.state.tables import Changes, Index, Table, Topics
+from discovery.state.tables import Changes, Index, NamedObject, Table, Topics
 
 INTENTIONS: Final = ("intentions",)
 
@@ -79,6 +80,16 @@ def read_sources(entry: ConfigEntry) -> list[Intention]:
         raise ValueError(f"invalid Sources: {error}") from None
 
 
+def _name_intention(intention: Intention) -> NamedObject:
+    return NamedObject(INTENTION, pair_key(intention), intention.destination_name, intention.source_name)
+
+
+def _list_objects(key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObject, object]]:
+    """Return an entry and its intentions. These have the indexes of the entry, which also change with the other ones."""
+    sources = read_sources(entry) if key[0] == SERVICE_INTENTIONS else []
+    return [*name_entry(key, entry), *((_name_intention(each), replace(each, modify_index=0)) for each in sources)]
+
+
 def _fold_service(service: ServiceName) -> ServiceName:
     return fold(service[0]), fold(service[1])
 
@@ -125,6 +136,8 @@ class Intentions:
         )
         self._outside_entries: Index[bool, str, Intention] = Index(lambda _id, one: [] if fits_in_entry(one) else [True])
         self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination, self._outside_entries)
+        self.table.list_objects = lambda _id, row: [(_name_intention(row), row)]
+        entries.table.list_objects = _list_objects
         self._sources = _EntrySources()
         entries.table.observers.append(self._sources.update)
         self._changes = changes

@@ -20,12 +20,13 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, join_spans
 from discovery.model import methods
+from discovery.model.authors import Author
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.feature import KeyRead
 from discovery.model.go_text import go_quote
@@ -85,6 +86,8 @@ class Router:
         divide: Divide = lambda execute, method, request, _needs_leader: execute(method, request),
         key_reads: Sequence[KeyRead] = (),
     ) -> None:
+        self.get_author: Callable[[], Author | None] = lambda: None
+        """Returns the author of the write that `divide` is executing."""
         self._groups = groups
         self._hold_seconds = hold_seconds
         self._divide = divide
@@ -246,13 +249,15 @@ class Router:
     async def _delete_tree(self, prefix: str) -> bool:
         """Delete the keys under a prefix, each of them once. Raises `DiscoveryError`, which names the parts that may remain."""
         done: list[Span] = []
+        author = self.get_author()
+        request = s.DeletePartRequest(prefix=prefix, author=list(astuple(author)) if author else None)
 
         async def attempt(routes: Routes, _request: None) -> bool:
             # The main group comes last: a span that returns to it meanwhile is then deleted together with its other keys.
             for group, owned in _list_remaining(routes, prefix, done).items():
                 if any(owned.owns(span.start) or (group != MAIN and owned.spans[0].intersect(span)) for span in done):
                     raise RequestFailed(f"keys that were already deleted have moved to {routes.describe(group)}")
-                await self._call_all(routes, s.DELETE_PART, {group: s.DeletePartRequest(prefix=prefix, expected=owned)})
+                await self._call_all(routes, s.DELETE_PART, {group: replace(request, expected=owned)})
                 done.extend(() if group == MAIN else owned.spans)
             return True
 

@@ -19,7 +19,7 @@ from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import is_blocking, reduce_wait, resume_query
 from discovery.model.server_members import Member
-from discovery.tasks import cancel_task, replace_outcomes, runtime, start_task
+from discovery.tasks import authors, cancel_task, replace_outcomes, runtime, start_task
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.server import caller
 
@@ -123,6 +123,7 @@ class RangeRouter:
         self._groups = groups
         self._hold_seconds = hold_seconds
         self._router = Router(groups, hold_seconds, divide, key_reads)
+        self._router.get_author = authors.get_author
 
     def find_group(self, key: str) -> int:
         return self._router.routes.find_owner(key)

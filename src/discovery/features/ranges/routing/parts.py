@@ -8,6 +8,7 @@ from discovery.features.ranges.logic import parts
 from discovery.features.ranges.schema import DeletePart, RaiseIndex
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
+from discovery.model.authors import Author
 from discovery.model.errors import DiscoveryError
 from discovery.model.query import QueryResult
 from discovery.model.requests import Empty
@@ -35,7 +36,7 @@ def install(group: GroupContext) -> None:
 def _validate_deletion(store: StateStore, request: s.DeletePartRequest) -> DeletePart:
     """Return the command. Raises `Moved` before the log, for the reason that `require_writable` gives."""
     store.feature(State).require_ownership(request.prefix, request.expected)
-    return DeletePart(request.prefix, request.expected)
+    return DeletePart(request.prefix, request.expected, Author(*request.author[:3]) if request.author else None)
 
 
 def _read_index_in_chunks(store: StateStore, request: s.PartRequest) -> QueryResult[Chunks[int]]:

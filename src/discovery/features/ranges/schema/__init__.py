@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from discovery.model import commands as c
+from discovery.model.authors import Author
 from discovery.model.naming import always, new_list
 from discovery.model.records import DirEntry, Record, Session
 
@@ -260,6 +261,7 @@ class DeletePart(msgspec.Struct, array_like=True, tag=70, frozen=True):
 
     prefix: str
     expected: Ownership
+    author: Author | None = None
 
 
 class WithSessions(msgspec.Struct, array_like=True, tag=71, frozen=True):
@@ -267,6 +269,7 @@ class WithSessions(msgspec.Struct, array_like=True, tag=71, frozen=True):
 
     sessions: list[Session]
     command: c.KV | c.Txn
+    author: Author | None = None
 
 
 def list_locks(command: c.KV | c.Txn) -> list[c.KV]:

@@ -36,6 +36,8 @@ class RaiseRequest(Request, frozen=True, kw_only=True):
 class DeletePartRequest(Request, frozen=True, kw_only=True):
     prefix: str = ""
     expected: Ownership = Ownership()
+    author: list[str] | None = None
+    """Fields of the `Author`, from the server that has checked the token."""
 
 
 class RoutesRequest(QueryOptions, frozen=True, kw_only=True):

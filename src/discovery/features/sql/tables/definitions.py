@@ -87,6 +87,10 @@ def _json(field: str, empty: object) -> _Field:
     return SqlType.JSON, lambda record: encode_json(record.get(field) or empty)
 
 
+def _author(field: str) -> _Field:
+    return SqlType.TEXT, lambda record: record.get("Author", {}).get(field) or None
+
+
 def _decode_text(record: Record) -> str | None:
     """Return the value of a key, or None if it was deleted or is not a valid text. No text of PostgreSQL contains NUL."""
     if record["Action"] == "deleted":
@@ -100,6 +104,7 @@ def _decode_text(record: Record) -> str | None:
 
 _TEXT, _TEXTS, _JSON, _TIME = SqlType.TEXT, SqlType.TEXT_ARRAY, SqlType.JSON, SqlType.TIMESTAMPTZ
 _INT4, _INT8 = SqlType.INT4, SqlType.INT8
+_AUTHOR: Final = {"token_accessor": _author("AccessorID"), "token_description": _author("Description"), "agent": _author("Agent")}
 
 # fmt: off
 CATALOG_TABLES: Final[Mapping[str, Table]] = {
@@ -202,6 +207,7 @@ TABLES: Final[Mapping[str, Table]] = {
         status=_text_or_null("Status"),
         output=_text("Output"),
         action=_text("Action"),
+        **_AUTHOR,
     ),
     "catalog_history": _define(
         None,
@@ -214,7 +220,23 @@ TABLES: Final[Mapping[str, Table]] = {
         service_id=_text_or_null("ServiceID"),
     ),
     "kv_history": _define(
-        None, time=_time("Time"), index=_index("Index"), key=_text("Key"), action=_text("Action"), value=(_TEXT, _decode_text)
+        None,
+        time=_time("Time"),
+        index=_index("Index"),
+        key=_text("Key"),
+        action=_text("Action"),
+        value=(_TEXT, _decode_text),
+        **_AUTHOR,
+    ),
+    "object_history": _define(
+        None,
+        time=_time("Time"),
+        index=_index("Index"),
+        kind=_text("Kind"),
+        name=_text("Name"),
+        source=_text_or_null("Source"),
+        action=_text("Action"),
+        **_AUTHOR,
     ),
     "history_gaps": _define(_read_gaps, start_time=_time("StartTime"), end_time=_time("EndTime"), reason=_text("Reason")),
     STATUS_TABLE: Table(list_columns(index=_INT8, age_seconds=SqlType.FLOAT8, connected=SqlType.BOOL)),

@@ -26,6 +26,7 @@ HISTORY_TABLES: Final = {
     "check_history": _Source("/v1/history/checks", "lower(node), lower(check_id)"),
     "catalog_history": _Source("/v1/history/catalog", "lower(node), lower(service_id)"),
     "kv_history": _Source("/v1/history/kv", "key"),
+    "object_history": _Source("/v1/history/objects", "true"),
 }
 
 # Like the history itself, the table retains the row with the state that an item had at the start.
