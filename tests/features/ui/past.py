@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from discovery.features.history import tables
-from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES, CatalogRow, CheckRow, KeyRow, Row
+from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 from discovery.features.history.store import FILE_NAME
 from tests.cluster.agents import Agent, run_agent, until
 
@@ -88,7 +88,7 @@ def _begin_at(row: Row, start: int) -> list[Row]:
         return [replace(row, time=start, action="found")]
     if isinstance(row, KeyRow):
         return [row] if row.key.endswith("/pool") else [replace(row, time=start, action="found")]
-    if row.check_id.startswith("_"):
+    if isinstance(row, ObjectRow) or row.check_id.startswith("_"):
         return [row]
     output = _ALIVE_OUTPUT if row.check_id == "serfHealth" else _PASSING_OUTPUT
     first = replace(row, time=start, action="found", old_status="", status="passing", output=output)

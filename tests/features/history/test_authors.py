@@ -1,0 +1,230 @@
+"""Authors of changes, as the recorders of followers and client agents see them."""
+
+import json
+import urllib.request
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from tests.cli.programs import run_in_process
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running, until
+from tests.cluster.test_acl_datacenters import MANAGEMENT
+from tests.cluster.test_mesh_datacenters import create_servers
+from tests.cluster.test_replication import ACL as REPLICATED_ACL
+from tests.cluster.test_replication import run_datacenters
+from tests.features.ranges.cluster import RangeCluster, run_ranges
+
+HISTORY: Final = '-hcl=history { retention = "1d" kv_prefixes = ["k/"] }'
+NO_ACL_READ: Final = "0b1c2d3e-7b3c-4d58-9e21-0c4b8f7a6d13"
+READ_ALL: Final = " ".join(f'{name}_prefix "" {{ policy = "read" }}' for name in ("node", "service", "key"))
+TOKENS: Final = f'initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}"'
+ACL: Final = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {TOKENS} }} }}'
+
+Author = tuple[str, str, str] | None
+
+
+def send(agent: Agent, method: str, path: str, body: object = None, token: str = MANAGEMENT) -> Any:
+    return agent.http(method, f"/v1/{path}{'&' if '?' in path else '?'}token={token}", body)
+
+
+class User:
+    """Token that may do everything."""
+
+    def __init__(self, agent: Agent, description: str) -> None:
+        self.token = send(agent, "PUT", "acl/token", {"Description": description, "Policies": [{"Name": "global-management"}]})
+        self.send = partial(send, token=self.token["SecretID"])
+
+    def at(self, agent: str) -> Author:
+        return self.token["AccessorID"], self.token["Description"], agent
+
+    def put_directly(self, agent: Agent, key: str) -> None:
+        """Write a key on the fast path, which takes no parameters."""
+        url, headers = f"http://{agent.address}:{HTTP_PORT}/v1/kv/{key}", {"X-Consul-Token": self.token["SecretID"]}
+        urllib.request.urlopen(urllib.request.Request(url, b"1", headers, method="PUT")).close()
+
+
+def read(agent: Agent, query: str, *fields: str, token: str = MANAGEMENT) -> list[tuple[Any, ...]]:
+    """Return some fields and the author of each row, oldest first."""
+    rows = send(agent, "GET", f"history/{query}&limit=1000", token=token)["Rows"][::-1]
+    return [(*(row[name] for name in fields), tuple(row["Author"].values()) if "Author" in row else None) for row in rows]
+
+
+def expect(agents: list[Agent], query: str, fields: tuple[str, ...], rows: list[tuple[Any, ...]]) -> None:
+    for agent in agents:
+        until(partial(lambda agent: len(read(agent, query)) >= len(rows), agent), f"{len(rows)} rows at {agent.name}")
+        assert read(agent, query, *fields) == rows, agent.name
+
+
+def wait_for_recorders(agents: list[Agent]) -> None:
+    """Wait until each recorder follows the changes. Before, it would find a key without its author."""
+    for agent in agents:
+
+        def follows(agent: Agent = agent) -> bool:
+            send(agent, "DELETE", "kv/k/probe")
+            send(agent, "PUT", "kv/k/probe", b"1")
+            return any(author for (author,) in read(agent, "kv?key=k/probe"))
+
+        until(follows, f"the recorder of {agent.name}")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Cluster in which all agents record. The recorder of c2 lacks `acl:read`."""
+    created = Cluster(tmp_path_factory.mktemp("authors"), 3, clients=2, flags=[ACL, HISTORY])
+    created.clients[1].flags += (f'-hcl=acl {{ tokens {{ history = "{NO_ACL_READ}" }} }}',)
+    with running(created):
+        first = created.servers[0]
+        send(first, "PUT", "acl/policy", {"Name": "read", "Rules": READ_ALL})
+        send(first, "PUT", "acl/token", {"SecretID": NO_ACL_READ, "Policies": [{"Name": "read"}]})
+        wait_for_recorders(created.agents[:-1])
+        yield created
+
+
+def test_concurrent_writes_have_their_own_authors(cluster: Cluster) -> None:
+    users = [User(cluster.servers[0], name) for name in ("ann", "bob", "eve")]
+    writes = {f"k/many/{agent.name}/{number}": (agent, users[number % 3]) for agent in cluster.agents for number in range(6)}
+    with background() as clients:
+        results = [clients.submit(user.put_directly, agent, key) for key, (agent, user) in writes.items()]
+    for result in results:
+        result.result()
+    for recorder in cluster.agents[:-1]:
+        rows = partial(read, recorder, "kv?prefix=k/many/", "Key")
+        until(lambda: len(rows()) == len(writes), "all rows")  # noqa: B023
+        assert dict(rows()) == {key: user.at(agent.name) for key, (agent, user) in writes.items()}
+
+
+def test_each_kind_of_write_names_the_token_as_it_was(cluster: Cluster) -> None:
+    client, follower, recorders = cluster.clients[0], cluster.followers()[0], cluster.agents[:-1]
+    ann, bob, rows = User(client, "ann"), User(client, "bob"), list[tuple[Any, ...]]()
+
+    def check(action: str, author: Author) -> None:
+        rows.append((action, author))
+        expect(recorders, "kv?key=k/kinds/a", ("Action",), rows)
+
+    ann.send(client, "PUT", "txn", [{"KV": {"Verb": "set", "Key": "k/kinds/a", "Value": "MQ=="}}])
+    check("created", ann.at("c1"))
+    assert bob.send(client, "PUT", "kv/k/kinds/a?cas=1", b"2") is False
+    ann.token = send(client, "PUT", f"acl/token/{ann.token['AccessorID']}", {**ann.token, "Description": "anna"})
+    ann.send(follower, "DELETE", "kv/k/kinds/?recurse")
+    check("deleted", ann.at(follower.name))
+    session = ann.send(client, "PUT", "session/create", {"Behavior": "delete"})["ID"]
+    ann.send(client, "PUT", f"kv/k/kinds/a?acquire={session}", b"3")
+    check("created", ann.at("c1"))
+    bob.send(client, "PUT", f"session/destroy/{session}")
+    send(client, "DELETE", f"acl/token/{bob.token['AccessorID']}")
+    check("deleted", bob.at("c1"))
+
+    session = ann.send(client, "PUT", "session/create", {"Behavior": "delete", "TTL": "10s"})["ID"]
+    ann.send(client, "PUT", f"kv/k/expiring?acquire={session}", b"1")
+    until(lambda: len(read(client, "kv?key=k/expiring")) == 2, "the end of the session", 60)
+    assert read(client, "kv?key=k/expiring", "Action") == [("created", ann.at("c1")), ("deleted", None)]
+
+
+def test_maintenance_names_who_has_switched_it(cluster: Cluster) -> None:
+    client, server, recorders = cluster.clients[0], cluster.servers[0], cluster.agents[:-1]
+    ann, bob = User(client, "ann"), User(client, "bob")
+    send(client, "PUT", "agent/service/register", {"Name": "web"})
+    ann.send(client, "PUT", "agent/service/maintenance/web?enable=true")
+    bob.send(client, "PUT", "agent/service/maintenance/web?enable=false")
+    bob.send(server, "PUT", "agent-command/c1", {"Action": "enable-maintenance", "ServiceID": "web"})
+    send(client, "PUT", "agent/service/deregister/web")
+    rows = [("created", ann.at("c1")), ("deleted", bob.at("c1")), ("created", bob.at("s1")), ("deleted", None)]
+    expect(recorders, "checks?service=web", ("Action",), rows)
+
+    forged = {"ReceivedBy": "other", "SwitchedBy": bob.token["SecretID"]}
+    node = {"Node": "far", "Address": "10.0.0.1", "Checks": [{"CheckID": "_node_maintenance"}, {"CheckID": "plain"}]}
+    ann.send(server, "PUT", "catalog/register", node | forged)
+    expect(recorders, "checks?node=far", ("CheckID",), [("_node_maintenance", ann.at("s1")), ("plain", None)])
+    for path in server.data_dir.rglob("history.db*"):
+        assert ann.token["SecretID"].encode() not in path.read_bytes()
+
+
+def test_objects_have_rows_without_content(cluster: Cluster) -> None:
+    client, recorders = cluster.clients[0], cluster.agents[:-1]
+    ann = User(client, "ann")
+    by_ann = ann.at("c1")
+    for protocol in ("http", "http", "grpc"):
+        ann.send(client, "PUT", "config", {"Kind": "service-defaults", "Name": "db", "Protocol": protocol})
+    for source in ("web", "api"):
+        ann.send(client, "PUT", f"connect/intentions/exact?source={source}&destination=db", {"Action": "deny"})
+    ann.send(client, "DELETE", "config/service-intentions/db")
+    policy = ann.send(client, "PUT", "acl/policy", {"Name": "db"})
+    ann.send(client, "PUT", "acl/role", {"Name": "db"})
+    ann.send(client, "DELETE", f"acl/policy/{policy['ID']}")
+    entries = [("service-defaults", "", "created"), ("service-defaults", "", "modified")]
+    intentions = [
+        *[("service-intentions", "", "created"), ("intention", "web", "created")],
+        *[("service-intentions", "", "modified"), ("intention", "api", "created")],
+        *[("service-intentions", "", "deleted"), ("intention", "web", "deleted"), ("intention", "api", "deleted")],
+    ]
+    acl = [("policy", "", "created"), ("role", "", "created"), ("policy", "", "deleted")]
+    fields = ("Kind", "Source", "Action")
+    expect(recorders, "objects?name=db", fields, [(*row, by_ann) for row in (*entries, *intentions, *acl)])
+    assert read(client, "objects?name=db", *fields, token=NO_ACL_READ) == [(*row, None) for row in (*entries, *intentions)]
+
+    token = ann.send(client, "PUT", "acl/token", {})
+    expect(recorders, f"objects?kind=token&name={token['AccessorID']}", ("Action",), [("created", by_ann)])
+    assert token["SecretID"] not in json.dumps(send(client, "GET", "history/objects"))
+    for command in ("objects", "all"):
+        shown = run_in_process("history", command, f"-token={MANAGEMENT}", address=f"{client.address}:{HTTP_PORT}")
+        line = next(line for line in shown.out.splitlines() if "intention api => db" in line)
+        assert line.split()[1:4] == [ann.token["AccessorID"], "(ann)", "c1"]
+
+
+def test_authors_need_acl_read(cluster: Cluster) -> None:
+    server, limited = cluster.servers[0], cluster.clients[1]
+    until(lambda: read(limited, "kv?key=k/probe"), "the recorder without acl:read")
+    send(server, "PUT", "kv/k/hidden", b"1")
+    send(server, "PUT", "catalog/register", {"Node": "hidden", "Address": "10.0.0.1", "Check": {"CheckID": "_node_maintenance"}})
+    for query in ("kv?key=k/hidden", "checks?node=hidden"):
+        expect([limited], query, ("Action",), [("created", None)])
+        assert until(partial(read, server, query), "the row") != [(None,)]
+        assert read(server, query, token=NO_ACL_READ) == [(None,)]
+    assert read(limited, "objects?") == []
+    until(
+        lambda: ("permission_denied", ["objects"], None) in read(limited, "gaps?", "Reason", "Tables"), "the gap of the objects"
+    )
+
+
+def test_without_acls_only_the_agent_is_known(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "solo", "-server", "-bootstrap", HISTORY) as agent:
+        wait_for_recorders([agent])
+        agent.put("k/a", b"1")
+        expect([agent], "kv?key=k/a", (), [(("", "", "solo"),)])
+
+
+def test_other_datacenter_is_named_and_copies_have_no_author(tmp_path: Path) -> None:
+    with run_datacenters(*create_servers(tmp_path, REPLICATED_ACL, HISTORY)) as (primary, secondary):
+        wait_for_recorders([primary])
+        ann = User(secondary, "ann")
+        ann.send(secondary, "PUT", "kv/k/far?dc=dc1", b"1")
+        expect([primary], "kv?key=k/far", (), [(ann.at("s2.dc2"),)])
+        policy = ann.send(secondary, "PUT", "acl/policy", {"Name": "far", "Rules": 'key "k/open" { policy = "write" }'})
+        ann.send(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "far"})
+        expect([primary], "objects?name=far", (), [(ann.at("s2.dc2"),)] * 2)
+        expect([secondary], "objects?name=far", (), [(None,)] * 2)
+        send(primary, "PUT", f"acl/token/{ANONYMOUS_ACCESSOR}", {"Description": "nobody", "Policies": [{"ID": policy["ID"]}]})
+        primary.put("k/open", b"1")
+        expect([primary], "kv?key=k/open", (), [((ANONYMOUS_ACCESSOR, "nobody", "s1"),)])
+
+
+def test_ranged_keys_have_authors(tmp_path: Path) -> None:
+    flags = [ACL, f'-hcl=acl {{ tokens {{ default = "{MANAGEMENT}" }} }}', HISTORY]
+    with run_ranges(RangeCluster(tmp_path, 3, clients=1, flags=flags), "k/r/") as cluster:
+        client, ann = cluster.clients[0], User(cluster.clients[0], "ann")
+        recorders = [cluster.servers[0], client]
+        send(client, "PUT", "kv/k/r/probe", b"1")
+        for agent in recorders:
+            until(partial(read, agent, "kv?key=k/r/probe"), "the recorder of the range")
+        ann.put_directly(client, "k/r/a")
+        session = ann.send(client, "PUT", "session/create", {})["ID"]
+        ann.send(cluster.servers[1], "PUT", f"kv/k/r/b?acquire={session}", b"1")
+        rows = [("k/r/a", ann.at("c1")), ("k/r/b", ann.at("s2"))]
+        for key, author in rows:
+            expect(recorders, f"kv?key={key}", (), [(author,)])
+        ann.send(client, "DELETE", "kv/k/?recurse")
+        expect(recorders, "kv?key=k/r/a", (), [(ann.at("c1"),)] * 2)
