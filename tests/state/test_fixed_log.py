@@ -18,6 +18,7 @@ from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
+from discovery.model.authors import Author
 from discovery.model.replication import Origin
 from discovery.state.snapshot import read_rows
 from discovery.state.store import StateStore
@@ -26,7 +27,7 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "087d6bda383b70e39d687ecd427e1a83799c0e63b901eb513b37163dc4531ffb"
+BLOCKS = "7bfc738be57a88d265de7f1e805a0400c9e2a5ec674b4030b894ff26e08dad44"
 SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
 SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
 
@@ -96,6 +97,14 @@ def test_fixed_log_gives_the_recorded_blocks_and_snapshots() -> None:
 
     found = digest(map(c.encode_block, [*LOG, restore])), digest(snapshot), digest(store.capture().chunks())
     assert found == (BLOCKS, SNAPSHOT, SNAPSHOT_AFTER_RESTORE)
+
+
+def test_authors_do_not_change_the_state() -> None:
+    store, author = StateStore(SCHEMA), Author("accessor", "description", "agent")
+    blocks = [[replace(each, author=author) if hasattr(each, "author") else each for each in block] for block in LOG]
+    for _ in apply_blocks(store, blocks):
+        pass
+    assert digest(store.capture().chunks()) == SNAPSHOT
 
 
 @pytest.mark.parametrize("log", FEATURE_LOGS, ids=lambda log: log.name)

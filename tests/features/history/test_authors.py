@@ -139,6 +139,7 @@ def test_maintenance_names_who_has_switched_it(cluster: Cluster) -> None:
     node = {"Node": "far", "Address": "10.0.0.1", "Checks": [{"CheckID": "_node_maintenance"}, {"CheckID": "plain"}]}
     ann.send(server, "PUT", "catalog/register", node | forged)
     expect(recorders, "checks?node=far", ("CheckID",), [("_node_maintenance", ann.at("s1")), ("plain", None)])
+    assert read(server, "checks?node=far&maintenance", "CheckID") == [("_node_maintenance", ann.at("s1"))]
     for path in server.data_dir.rglob("history.db*"):
         assert ann.token["SecretID"].encode() not in path.read_bytes()
 

@@ -70,7 +70,7 @@ FIXED_LOGS: Final = (
     FixedLog(
         "ranges",
         LOG,
-        "10e9f66f73603fd5ad146b3b781865c481075cf609a36d5c4b2399be902cdb90",
+        "dc00c0c0dbf7c74dab8e0ab601e294b3167eebd259110e9057a6fcba37adcc73",
         "41c155d09780767f937442892234a940b6304ec078b8b31a6dcf7dd5476a3964",
     ),
 )

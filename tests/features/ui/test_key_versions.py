@@ -88,6 +88,23 @@ def test_deletion_after_a_lost_version_offers_no_value(tab: Tab, past: Past) -> 
     expect(tab.page.get_by_role("button", name="Restore the deleted value")).to_have_count(0)
 
 
+def test_history_tab_and_versions_name_the_author(tab: Tab, past: Past) -> None:
+    agent = past.agent
+    agent.put("infra/authored", b"1")
+    agent.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "authored"})
+    for enable in ("true", "false"):
+        agent.http("PUT", f"/v1/agent/maintenance?enable={enable}")
+    tab.open(agent, "dc1/overview/history")
+    for label, name in (("Configuration and ACLs", "service-defaults authored"), ("Keys", "infra/authored"), ("Maintenance", "ended")):
+        tab.page.get_by_label("Kinds of changes").get_by_role("link", name=label).click()
+        expect(tab.page.locator(".row.plain").filter(has_text=name).first).to_contain_text("through server-1")
+    tab.check_accessibility()
+    tab.page.screenshot(path="/tmp/w/who-shot.png")
+    tab.open(agent, "dc1/kv/infra/authored/edit")
+    tab.page.locator(".version").click()
+    tab.expect_text("Changed through server-1.")
+
+
 def test_editor_changes_only_bytes_of_edited_lines(tab: Tab, agent: Agent) -> None:
     agent.put("ends/mixed", "\ufeffa\r\nb\nc\rd\r\n".encode())
     tab.open(agent, "dc1/kv/ends/mixed/edit")

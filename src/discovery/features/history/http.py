@@ -33,7 +33,7 @@ _NOT_IMPLEMENTED: Final = 501
 _PERIOD: Final = (*COMMON, "since-time", "until", "agent", "optional")
 _PAGING: Final = (*_PERIOD, "limit", "cursor", "after")
 _FILTERS: Final = {
-    CHECKS: ("service", "service-id", "node", "node-checks", "with-start"),
+    CHECKS: ("service", "service-id", "node", "node-checks", "maintenance", "with-start"),
     CATALOG: ("service", "service-id", "node", "with-start"),
     KV: ("key", "prefix", "keys", "with-start"),
     OBJECTS: ("kind", "name"),
@@ -202,6 +202,7 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
         service_id=params.get("service-id"),
         node=params.get("node"),
         with_node_checks="node-checks" in params,
+        only_maintenance="maintenance" in params,
         key=params.get("key"),
         prefix=params.get("prefix"),
         kind=params.get("kind"),

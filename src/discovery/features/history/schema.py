@@ -24,6 +24,7 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
     node: str = ""
     with_node_checks: bool = False
     """Whether to add the checks of the nodes on which the selected instances run."""
+    only_maintenance: bool = False
     key: str = ""
     prefix: str = ""
     kind: str = ""

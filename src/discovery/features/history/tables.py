@@ -20,7 +20,7 @@ FORMAT_VERSION: Final = 1
 FOREVER: Final = 2**62
 """Value of `ended` in the row with the present state of an item."""
 
-_ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow}
+_ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow, OBJECTS: ObjectRow}
 _ROW_OVERHEAD_BYTES: Final = 200
 _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""

@@ -65,6 +65,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
         "name": "kind",
         **_parameter(_TEXT, "Kind of a configuration entry, or intention, token, policy or role."),
     },
+    "maintenance": _flag("Only the checks that stand for maintenance mode."),
     "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),

@@ -37,7 +37,8 @@ QUERIES = {
     "intentions": "SELECT source, destination, action, precedence FROM intentions",
     "check_history": "SELECT time, index, node, check_id, status, output, action FROM check_history",
     "catalog_history": "SELECT time, index, kind, action, node, service FROM catalog_history",
-    "kv_history": "SELECT time, index, key, action, value FROM kv_history",
+    "kv_history": "SELECT time, index, key, action, value, token_accessor, token_description, agent FROM kv_history",
+    "object_history": "SELECT time, index, kind, name, action, token_accessor, token_description, agent FROM object_history",
     "history_gaps": "SELECT start_time, reason FROM history_gaps",
 }
 CATALOG = ("nodes", "services", "instances", "checks")
@@ -143,6 +144,10 @@ def _parse_time(text: str | None) -> datetime | None:
     return datetime.fromisoformat(text) if text else None
 
 
+def _list_author(row: Record) -> list[str | None]:
+    return [row.get("Author", {}).get(name) or None for name in ("AccessorID", "Description", "Agent")]
+
+
 def _pick(record: Record, fields: str) -> list[Any]:
     return [record[field] for field in fields.split()]
 
@@ -220,7 +225,11 @@ class _HttpTables:
     def kv_history(self) -> Rows:
         for start, row in self._list_history("kv"):
             value = None if row["Action"] == "deleted" else base64.b64decode(row["Value"] or "").decode()
-            yield [*start, *_pick(row, "Key Action"), value]
+            yield [*start, *_pick(row, "Key Action"), value, *_list_author(row)]
+
+    def object_history(self) -> Rows:
+        for start, row in self._list_history("objects"):
+            yield [*start, *_pick(row, "Kind Name Action"), *_list_author(row)]
 
     def history_gaps(self) -> Rows:
         return ([_parse_time(gap["StartTime"]), gap["Reason"]] for gap in self._get("/v1/history/gaps")["Rows"])

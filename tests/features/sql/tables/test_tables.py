@@ -65,6 +65,15 @@ def test_copies_equal_http_after_random_changes(own_agent: SqlAgent) -> None:
             comparison.change_catalog(own_agent, rng)
 
 
+def test_write_in_sql_has_an_author_for_readers_of_acls(own_agent: SqlAgent) -> None:
+    token = own_agent.create_token('key_prefix "" { policy = "write" }')
+    with own_agent.connect(token["SecretID"]) as connection:
+        connection.execute("INSERT INTO kv (key, value) VALUES ('app/authored', '1')")
+    query = "SELECT token_accessor, agent FROM kv_history WHERE key = 'app/authored'"
+    assert until(lambda: own_agent.query(query), "the version") == [(token["AccessorID"], own_agent.name)]
+    assert own_agent.query(query, token["SecretID"]) == [(None, None)]
+
+
 def test_changed_policy_replaces_the_rows_of_an_open_connection(own_agent: SqlAgent) -> None:
     token = own_agent.create_token(READ_ALL)
     [policy] = token["Policies"]

@@ -15,6 +15,7 @@ from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, OBJEC
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.identifiers import fold
+from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX
 from discovery.tasks import runtime
 
 _Columns: TypeAlias = tuple[Any, ...]
@@ -177,6 +178,8 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
     if request.table == OBJECTS:
         by_object = {"kind = :kind": request.kind, "name = :name": request.name}
         return conditions + [condition for condition, value in by_object.items() if value]
+    if request.only_maintenance and request.table == CHECKS:
+        conditions.append(f"(check_id = '{NODE_MAINTENANCE}' OR check_id GLOB '{SERVICE_MAINTENANCE_PREFIX}*')")
     by_name = {"node_key = :node": request.node, "service_key = :service": request.service}
     by_name["service_id_key = :service_id"] = request.service_id
     names = " AND ".join(condition for condition, value in by_name.items() if value) or "1"

@@ -9,6 +9,7 @@ import { route, setParams, withParams } from "../../ui/static/core/router.js";
 import { Lines } from "../../ui/static/keys/lines.js";
 import { parentFolder } from "../../ui/static/keys/requests.js";
 import { compareValues, describeValue } from "../../ui/static/keys/values.js";
+import { describeAuthor } from "./authors.js";
 import { describeGap } from "./gaps.js";
 import { useVersions } from "./key-requests.js";
 
@@ -60,12 +61,13 @@ function Details({ version, previous, isPresent, onRollBack }) {
     label: target === version ? "Roll back to this version" : "Restore the deleted value",
     run: () => onRollBack({ ...target, title: `the version of ${formatTime(target.Time)}` }),
   };
+  const author = describeAuthor(version.Author);
   const facts =
     exists(version) && `${count(after.size, "byte")}, ${after.format}, flags ${version.Flags}, index ${version.Index}.`;
   return html`
     <div class="version-details">
       <div class="version-summary">
-        <p class="quiet">${describeDifference(version, previous, changes)} ${facts}</p>
+        <p class="quiet">${describeDifference(version, previous, changes)} ${facts} ${author && `Changed ${author}.`}</p>
         ${target && !isPresent && html`<${Actions} actions=${[rollBack]} needs=${[rule("key", version.Key)]} />`}
       </div>
       ${lines.length > 0 && html`<${Lines} lines=${lines} />`}
