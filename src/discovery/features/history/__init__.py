@@ -9,7 +9,8 @@ from . import records, schema
 
 _KEY_FEEDS: Final = (records.HISTORY_KEY_CHANGES, records.SERVER_KEY_CHANGES)
 _KEY_LISTS: Final = (records.HISTORY_KEY_VALUES, records.SERVER_KEY_VALUES)
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_FEEDS, *_KEY_LISTS, schema.HISTORY_READ, *schema.ERASURE_METHODS)
+_FEEDS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_OBJECT_CHANGES, *_KEY_FEEDS)
+_METHODS: Final = (*_FEEDS, *_KEY_LISTS, schema.HISTORY_READ, *schema.ERASURE_METHODS)
 _COMMANDS: Final = (schema.ErasureChange,)
 _SECTIONS: Final = ("history_erasures", "history_recorders")
 

@@ -30,8 +30,11 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
     node: str = ""
     with_node_checks: bool = False
     """Whether to add the checks of the nodes on which the selected instances run."""
+    only_maintenance: bool = False
     key: str = ""
     prefix: str = ""
+    kind: str = ""
+    name: str = ""
     omits_values: bool = False
     since: int | None = None
     until: int | None = None
@@ -75,6 +78,14 @@ class HistoryReply(Record, frozen=True, kw_only=True):
     recorded_index: int | None = None
 
 
+class ChangeAuthor(Record, frozen=True):
+    """Token of a change as it was then, and the agent that has received the request. What is not known is empty."""
+
+    accessor_id: str
+    description: str
+    agent: str
+
+
 class CheckTransition(Record, frozen=True):
     """Transition of a check. `old_status` is empty for a new check, and `status` for a removed one."""
 
@@ -89,6 +100,7 @@ class CheckTransition(Record, frozen=True):
     old_status: str
     status: str
     output: str
+    author: ChangeAuthor | None = None
 
 
 class CatalogChange(Record, frozen=True):
@@ -115,6 +127,19 @@ class KeyVersion(Record, frozen=True):
     flags: int
     value: bytes | None
     after_gap: bool
+    author: ChangeAuthor | None = None
+
+
+class ObjectChange(Record, frozen=True):
+    """Change of a configuration entry, of an intention from `source` to `name`, or of an object of ACLs."""
+
+    time: str
+    index: int
+    action: str
+    kind: str
+    name: str
+    source: str
+    author: ChangeAuthor | None = None
 
 
 class HealthPeriod(Record, frozen=True):

@@ -24,7 +24,7 @@ from discovery.telemetry import Metrics, fields
 from .erasure import overwrite_removed
 from .followers import Followers, Source, read_clock
 from .limits import check_free_space
-from .writer import CATALOG_TABLES, KEY_TABLES, Position, Writer
+from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer
 
 _log = logging.getLogger(__name__)
 
@@ -88,6 +88,7 @@ class Recorder:
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
+        objects = await self._store.run(lambda _connection: writer.read_position(OBJECT_TABLES))
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
         await self._store.run(partial(self._erase, writer, writer.executed))
         if not await self._store.run(lambda connection: connection.execute("SELECT 1 FROM kv LIMIT 1").fetchone()):
@@ -101,6 +102,7 @@ class Recorder:
                 group.create_task(followers.follow_catalog(catalog)),
                 # After a change of the prefixes, the file may have the latest versions already.
                 group.create_task(followers.follow_keys(keys, parts, FOREVER if catalog else started)),
+                group.create_task(followers.follow_objects(objects)),
                 group.create_task(self._write(writer)),
                 group.create_task(followers.confirm_periodically()),
             ]

@@ -33,6 +33,7 @@ HISTORY_TABLES: Final = {
     "check_history": _Source("/v1/history/checks", "_fold(node), _fold(check_id)"),
     "catalog_history": _Source("/v1/history/catalog", "_fold(node), _fold(service_id)"),
     "kv_history": _Source("/v1/history/kv", "key"),
+    "object_history": _Source("/v1/history/objects", "true"),
 }
 
 # Like the history itself, the table retains the row with the state that an item had at the start.
