@@ -100,9 +100,9 @@ def test_unsupported_commands_and_settings_are_refused(sql_agent: SqlAgent) -> N
             "SET ROLE other",
             "SET default_transaction_isolation = 'repeatable read'",
             "CREATE TABLE t (a int)",
-            "COPY kv TO STDOUT",
+            "COPY kv FROM STDIN",
             "NOTIFY checks",
-            "DECLARE c CURSOR FOR SELECT 1",
+            "DECLARE c CURSOR WITH HOLD FOR SELECT 1",
         ):
             assert observe(connection, text) == ("0A000", "IDLE"), text
         assert observe(connection, "BEGIN ISOLATION LEVEL SERIALIZABLE") == ("0A000", "INERROR")

@@ -1,8 +1,9 @@
 """What a session returns to the protocol and to the command."""
 
-from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol, TypeAlias
 
+from .copy_format import CopyFormat
 from .types import Column, SqlType
 
 Row: TypeAlias = Sequence[object]
@@ -18,8 +19,32 @@ class Prepared(NamedTuple):
     """None if the statement returns no rows."""
 
 
+class CopyOutput(NamedTuple):
+    columns: Sequence[Column]
+    format: CopyFormat
+
+
 class Result(NamedTuple):
     tag: str
     """PostgreSQL's command tag, such as `SELECT 3` or `INSERT 0 1`. Empty for an empty statement."""
     rows: Sequence[Row] = ()
     warnings: Sequence[str] = ()
+    copy: CopyOutput | None = None
+    """How `COPY` sends the rows."""
+
+
+class Cursors(Protocol):
+    """Results that the protocol keeps under a name until the transaction ends. The methods raise `SqlError`."""
+
+    def declare(self, name: str, query: Prepared, run: Callable[[], Result]) -> None:
+        """Keep the result of `run`, which is called only if the name is free and the limits allow another cursor."""
+
+    def get_columns(self, name: str) -> Sequence[Column]: ...
+
+    def fetch(self, name: str, count: int | None) -> Sequence[Row]:
+        """Return the next rows. None stands for all."""
+
+    def close(self, name: str) -> None: ...
+
+    def save(self) -> Callable[[], None]:
+        """Return a function that closes the cursors that are declared later."""

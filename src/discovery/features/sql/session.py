@@ -13,11 +13,12 @@ from typing import Final, NamedTuple
 from discovery.cli.client import Client
 
 from . import pg_catalog
+from .copy_format import CopyFormat
 from .engine import Statement, parse_tree
 from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
 from .errors import SqlError, State
-from .results import Prepared, Result
+from .results import CopyOutput, Cursors, Prepared, Result
 from .statements import commands
 from .statements.channels import Channels
 from .statements.executor import Arguments, Executor
@@ -43,6 +44,16 @@ class _Savepoint(NamedTuple):
     restorers: Sequence[Callable[[], None]]
 
 
+class _Declare(NamedTuple):
+    name: str
+    query: Prepared
+
+
+class _Copy(NamedTuple):
+    query: Prepared
+    output: CopyOutput
+
+
 class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
@@ -59,6 +70,8 @@ class Session:
         self.on_deallocate: Callable[[str | None], None] = lambda _: None
         """Removes a prepared statement of the protocol, or all for None."""
         self.on_close_portals: Callable[[], None] = lambda: None
+        self.cursors: Cursors | None = None
+        """None without the protocol."""
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
@@ -93,10 +106,10 @@ class Session:
             command = commands.parse_command(statements[0])
             self._require_usable(command)
             if command is not None:
-                return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
+                return self._prepare_command(command, parameter_types)
             if pg_catalog.is_type_lookup(statements[0]):
                 return pg_catalog.TYPE_LOOKUP
-            statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
+            statement = self._parse(statements[0])
             if (kind := WRITES.get(type(statement.tree))) is not None:
                 write = kind(statement.tree, self._connect(), parameter_types)
                 return Prepared(write, write.parameter_types, write.columns)
@@ -182,6 +195,32 @@ class Session:
                 on_error.pop_all()
         return self._executor
 
+    def _parse(self, text: str) -> Statement:
+        return Statement(pg_catalog.rewrite(parse_tree(text)))
+
+    def _prepare_command(self, command: commands.Command, parameter_types: Sequence[SqlType | None]) -> Prepared:
+        types = [each or SqlType.TEXT for each in parameter_types]
+        if isinstance(command, commands.Fetch):
+            return Prepared(command, types, self._get_cursors().get_columns(command.name))
+        if not isinstance(command, commands.Declare | commands.Copy):
+            return Prepared(command, types, _describe_command(command))
+        statement = self._parse(command.query)
+        if statement.target is not None:
+            raise SqlError(
+                State.FEATURE_NOT_SUPPORTED, "a write inside COPY or a cursor is not supported", "Use RETURNING alone."
+            )
+        types, columns = self._connect().describe(statement, parameter_types)
+        query = Prepared(statement, types, columns)
+        if isinstance(command, commands.Declare):
+            return Prepared(_Declare(command.name, query), types, None)
+        output = CopyOutput(columns, CopyFormat(command.options, [each.name for each in columns]))
+        return Prepared(_Copy(query, output), types, None)
+
+    def _get_cursors(self) -> Cursors:
+        if self.cursors is None:
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, "cursors need a connection to the SQL port")
+        return self.cursors
+
     def _notify(self, channel: str, payload: str) -> None:
         self.notifications.append((channel, payload))
         self.on_notification()
@@ -213,6 +252,21 @@ class Session:
         if statement is pg_catalog.TYPE_LOOKUP.statement:
             types = pg_catalog.look_up_types(parameters[0])
             return Result(f"SELECT {len(types)}", types)
+        match statement:
+            case _Copy(query, output):
+                rows = self._execute_once(query, parameters).rows
+                return Result(f"COPY {len(rows)}", rows, copy=output)
+            case _Declare(name, query):
+                if not self._is_in_block():
+                    raise SqlError(State.NO_ACTIVE_SQL_TRANSACTION, "DECLARE CURSOR can only be used in transaction blocks")
+                self._get_cursors().declare(name, query, lambda: self._execute_once(query, parameters))
+                return Result("DECLARE CURSOR")
+            case commands.Fetch(name, count):
+                if self._get_cursors().get_columns(name) != prepared.columns:
+                    message = f'cursor "{name}" has other columns than when this FETCH was prepared'
+                    raise SqlError(State.FEATURE_NOT_SUPPORTED, message, "Prepare it again.")
+                rows = self._get_cursors().fetch(name, count)
+                return Result(f"FETCH {len(rows)}", rows)
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True
@@ -257,6 +311,9 @@ class Session:
             case commands.Deallocate(name):
                 self.on_deallocate(name)
                 return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
+            case commands.Close(name):
+                self._get_cursors().close(name)
+                return Result("CLOSE CURSOR")
             case commands.CloseAll():
                 self.on_close_portals()
                 return Result("CLOSE CURSOR ALL")
@@ -311,7 +368,8 @@ class Session:
             if len(self._savepoints) >= _MAX_SAVEPOINTS:
                 raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"a transaction can have at most {_MAX_SAVEPOINTS} savepoints")
             restorers = (self._transaction.save(), self._settings.save(), self._channels.save())
-            self._savepoints.append(_Savepoint(command.name, restorers))
+            closers = () if self.cursors is None else (self.cursors.save(),)
+            self._savepoints.append(_Savepoint(command.name, restorers + closers))
             return
         positions = [position for position, savepoint in enumerate(self._savepoints) if savepoint.name == command.name]
         if not positions:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from discovery.features.sql.errors import SqlError, State
 from discovery.features.sql.protocol.backend import Backend
 from discovery.features.sql.protocol.messages import BackendKey
-from discovery.features.sql.results import Prepared, Result
+from discovery.features.sql.results import Cursors, Prepared, Result
 from discovery.features.sql.types import Column, SqlType
 
 KEY = BackendKey(1, b"abcd")
@@ -26,6 +26,7 @@ class ModelSession:
         self.on_deallocate: Callable[[str | None], None] = lambda name: None
         self.on_close_portals: Callable[[], None] = lambda: None
         self.on_notification: Callable[[], None] = lambda: None
+        self.cursors: Cursors | None = None
         self.calls: list[str] = []
 
     def notify(self, payload: str) -> None:

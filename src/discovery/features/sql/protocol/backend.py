@@ -6,10 +6,10 @@ from itertools import zip_longest
 from typing import Final, Protocol
 
 from ..errors import SqlError, State
-from ..results import Prepared, Result
+from ..results import Cursors, Prepared, Result
 from ..types import SqlType
 from . import messages
-from .portals import MAX_PORTAL_BYTES, MAX_STATEMENT_BYTES, Names, Portal, Statement, measure_rows
+from .portals import MAX_PORTAL_BYTES, MAX_STATEMENT_BYTES, Names, Portal, Portals, Statement, measure_rows
 from .values.registry import decode_parameter, find_declared_type
 
 OUTPUT_BYTES: Final = 64 << 10
@@ -36,6 +36,7 @@ class Executor(Protocol):
     on_deallocate: Callable[[str | None], None]
     on_close_portals: Callable[[], None]
     on_notification: Callable[[], None]
+    cursors: Cursors | None
 
     @property
     def status(self) -> str: ...
@@ -68,9 +69,10 @@ class Backend:
         self._statements = Names[Statement](
             "prepared statement", State.INVALID_SQL_STATEMENT_NAME, State.DUPLICATE_PREPARED_STATEMENT, MAX_STATEMENT_BYTES
         )
-        self._portals = Names[Portal]("portal", State.INVALID_CURSOR_NAME, State.DUPLICATE_CURSOR, MAX_PORTAL_BYTES)
+        self._portals = Portals()
         session.on_deallocate = self._deallocate
         session.on_close_portals = self._portals.clear
+        session.cursors = self._portals
 
     def start(self, key: messages.BackendKey) -> bytes:
         """Return the messages that follow `AuthenticationOk`."""

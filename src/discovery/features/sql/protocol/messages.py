@@ -248,6 +248,7 @@ CLOSE_COMPLETE: Final = _encode(b"3")
 NO_DATA: Final = _encode(b"n")
 PORTAL_SUSPENDED: Final = _encode(b"s")
 EMPTY_QUERY_RESPONSE: Final = _encode(b"I")
+COPY_DONE: Final = _encode(b"c")
 
 
 def _encode_report(kind: bytes, severity: str, state: State, message: str, hint: str = "") -> bytes:
@@ -300,6 +301,14 @@ def encode_value(value: bytes | None) -> bytes:
 
 def encode_row(values: Sequence[bytes | None]) -> bytes:
     return _encode(b"D", len(values).to_bytes(2), *map(encode_value, values))
+
+
+def encode_copy_out_response(column_count: int, is_binary: bool) -> bytes:
+    return _encode(b"H", bytes([is_binary]), column_count.to_bytes(2), is_binary.to_bytes(2) * column_count)
+
+
+def encode_copy_data(*parts: bytes) -> bytes:
+    return _encode(b"d", *parts)
 
 
 def encode_command_complete(tag: str) -> bytes:

@@ -1,15 +1,16 @@
 """Prepared statements and portals of one connection, and the limits on them."""
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from ..errors import SqlError, State
-from ..results import Prepared, Result
+from ..results import CopyOutput, Prepared, Result, Row
+from ..types import Column
 from . import messages
-from .values.registry import create_encoder
+from .values.registry import create_encoder, get_formatter
 
 MAX_NAMES: Final = 2000
 """For statements, and for portals. Drivers cache up to 512 statements by default."""
@@ -17,6 +18,8 @@ MAX_STATEMENT_BYTES: Final = 4 << 20
 """Texts of all statements. Their syntax trees are many times as large."""
 MAX_PORTAL_BYTES: Final = 64 << 20
 """Parameters and unsent rows of all portals. The last portal may exceed it, so that a cursor can read any result."""
+_BINARY_COPY_START: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
+_BINARY_COPY_END: Final = b"\xff\xff"
 
 
 class Statement(NamedTuple):
@@ -35,6 +38,8 @@ class Portal:
     is_binary: Sequence[bool]
     result: Result | None = None
     sent_rows: int = 0
+    cursor_number: int = 0
+    """Position among the `DECLARE` statements of the connection, or 0 for a portal from `Bind`."""
 
     def describe(self) -> bytes:
         columns = self.prepared.columns
@@ -43,6 +48,9 @@ class Portal:
     def send_rows(self, result: Result, max_rows: int) -> Iterator[bytes]:
         """Yield the next rows, all if `max_rows` is 0, and the message that ends them."""
         self.result = result
+        if result.copy is not None:
+            self.result = Result(result.tag)
+            yield from _send_copy(result.copy, result.rows)
         if self.prepared.columns is None:
             yield messages.encode_command_complete(result.tag) if result.tag else messages.EMPTY_QUERY_RESPONSE
             return
@@ -60,6 +68,27 @@ class Portal:
         # As in PostgreSQL, the tag counts only the rows of the last `Execute`.
         command, _, count = result.tag.rpartition(" ")
         yield messages.encode_command_complete(f"{command} {len(rows)}" if count.isdigit() else result.tag)
+
+
+def _send_copy(output: CopyOutput, rows: Sequence[Row]) -> Iterator[bytes]:
+    yield messages.encode_copy_out_response(len(output.columns), output.format.is_binary)
+    if output.format.is_binary:
+        encoders = [create_encoder(each.type, True) for each in output.columns]
+        # Drivers expect the start in the same message as the first row.
+        start = _BINARY_COPY_START
+        for row in rows:
+            values = (None if value is None else encode(value) for encode, value in zip(encoders, row, strict=True))
+            yield messages.encode_copy_data(start, len(row).to_bytes(2), *map(messages.encode_value, values))
+            start = b""
+        yield messages.encode_copy_data(start, _BINARY_COPY_END)
+    else:
+        formatters = [get_formatter(each.type) for each in output.columns]
+        if output.format.header:
+            yield messages.encode_copy_data(messages.encode_text(output.format.header))
+        for row in rows:
+            texts = [None if value is None else show(value) for show, value in zip(formatters, row, strict=True)]
+            yield messages.encode_copy_data(messages.encode_text(output.format.format_line(texts)))
+    yield messages.COPY_DONE
 
 
 def measure_rows(rows: Sequence[Sequence[object]]) -> int:
@@ -124,3 +153,46 @@ class Names(Generic[T]):
         for name in list(self._entries):
             if name or not keep_unnamed:
                 self.remove(name)
+
+
+class Portals(Names[Portal]):
+    """Portals from `Bind`, and cursors from `DECLARE`. They share their names and limits."""
+
+    def __init__(self) -> None:
+        super().__init__("portal", State.INVALID_CURSOR_NAME, State.DUPLICATE_CURSOR, MAX_PORTAL_BYTES)
+        self._declared = 0
+
+    def declare(self, name: str, query: Prepared, run: Callable[[], Result]) -> None:
+        self.require_free(name)
+        result = run()
+        self._declared += 1
+        # The cursor does not retain the syntax tree, which the limit would not count.
+        described = query._replace(statement=None)
+        portal = Portal(described, (), [False] * len(query.columns or ()), result, cursor_number=self._declared)
+        self.add(name, portal, len(name) + measure_rows([*(query.columns or ()), *result.rows]))
+
+    def get_columns(self, name: str) -> Sequence[Column]:
+        portal = self.get(name)
+        if portal.prepared.columns is None or portal.result is None:
+            raise SqlError(State.OBJECT_NOT_IN_PREREQUISITE_STATE, f'portal "{name}" has no result to fetch from')
+        return portal.prepared.columns
+
+    def fetch(self, name: str, count: int | None) -> Sequence[Row]:
+        portal = self.get(name)
+        rows = portal.result.rows[portal.sent_rows : count and portal.sent_rows + count] if portal.result else ()
+        portal.sent_rows += len(rows)
+        return rows
+
+    def close(self, name: str) -> None:
+        self.get(name)
+        self.remove(name)
+
+    def save(self) -> Callable[[], None]:
+        declared = self._declared
+
+        def restore() -> None:
+            for name, (portal, _) in list(self._entries.items()):
+                if portal.cursor_number > declared:
+                    self.remove(name)
+
+        return restore

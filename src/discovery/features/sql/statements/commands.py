@@ -1,10 +1,12 @@
 """Parser of the session commands, which need no engine. Source: PostgreSQL 15, "SQL Commands"."""
 
+import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
+from ..copy_format import Options
 from ..errors import SqlError, State
 from .lexer import tokenize
 
@@ -75,21 +77,49 @@ class CloseAll:
 
 
 @dataclass(frozen=True)
+class Declare:
+    name: str
+    query: str
+
+
+@dataclass(frozen=True)
+class Fetch:
+    name: str
+    count: int | None
+    """None: all remaining rows."""
+
+
+@dataclass(frozen=True)
+class Close:
+    name: str
+
+
+@dataclass(frozen=True)
+class Copy:
+    """`COPY … TO STDOUT`."""
+
+    query: str
+    options: Options
+
+
+@dataclass(frozen=True)
 class Savepoint:
     action: Literal["SAVEPOINT", "RELEASE", "ROLLBACK"]
     name: str
 
 
-Command: TypeAlias = Empty | Begin | End | Savepoint | Set | ResetAll | Show | Listen | Unlisten | Deallocate | Discard | CloseAll
+_RowCommand: TypeAlias = Declare | Fetch | Close | CloseAll | Copy
+Command: TypeAlias = (
+    Empty | Begin | End | Savepoint | Set | ResetAll | Show | Listen | Unlisten | Deallocate | Discard | _RowCommand
+)
 
 _REFUSALS: Final = {
     "create alter drop comment refresh import reindex cluster vacuum analyze analyse checkpoint load": "The tables are fixed.",
     "grant revoke reassign security": "Permissions come from the ACL token.",
-    "copy": "Use SELECT or INSERT.",
     "truncate merge": "Use INSERT, UPDATE or DELETE on the table kv.",
     "notify": "Write a key, and listen to its prefix.",
     "prepare execute": "Use the prepared statements of your driver.",
-    "declare fetch move": "Use the fetch size of your driver, or LIMIT.",
+    "move": "Use FETCH, or OFFSET.",
     "lock": "Each write checks that its key is unchanged, so no lock is needed.",
     "call do explain": "Send a query, or a write to the table kv.",
 }
@@ -109,12 +139,14 @@ _MODES: Final = {
     "deferrable": ("transaction_deferrable", "on"),
     "not deferrable": ("transaction_deferrable", "off"),
 }
+_ESCAPED_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
 
 
 class _Reader:
     """Remaining tokens of a command."""
 
     def __init__(self, text: str) -> None:
+        self.text = text
         self.tokens = deque(tokenize(text))
 
     def accept(self, words: str) -> bool:
@@ -133,6 +165,25 @@ class _Reader:
 
     def take_name(self) -> str:
         return self.take("word", "name")
+
+    def expect(self, words: str) -> None:
+        if not self.accept(words):
+            raise self.build_error()
+
+    def take_until(self, end: str | None) -> str:
+        """Return the text up to a keyword or symbol outside parentheses, or for None up to the end of the command."""
+        if not self.tokens:
+            raise self.build_error()
+        start, depth = self.tokens[0].start, 0
+        while self.tokens:
+            token = self.tokens.popleft()
+            if not depth and token.text == end and token.kind in ("word", "symbol"):
+                return self.text[start : token.start]
+            if token.kind == "symbol":
+                depth += (token.text == "(") - (token.text == ")")
+        if end is not None:
+            raise self.build_error()
+        return self.text[start:]
 
     def build_error(self) -> SqlError:
         place = f'or near "{self.tokens[0].text}"' if self.tokens else "end of input"
@@ -202,9 +253,127 @@ def _parse_savepoint_name(reader: _Reader) -> str:
 
 
 def _parse_close(reader: _Reader) -> Command:
-    if not reader.accept("all"):
-        raise SqlError(State.FEATURE_NOT_SUPPORTED, "cursors are not supported", _HINTS["declare"])
-    return CloseAll()
+    return CloseAll() if reader.accept("all") else Close(_parse_cursor_name(reader))
+
+
+def _parse_cursor_name(reader: _Reader) -> str:
+    # The empty name is that of the protocol's unnamed portal.
+    if not (name := reader.take_name()):
+        raise SqlError(State.SYNTAX_ERROR, "zero-length delimited identifier")
+    return name
+
+
+def _refuse_words(reader: _Reader, *choices: str) -> None:
+    for words in choices:
+        if reader.accept(words):
+            hint = "A cursor can only be read forward, within its transaction."
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{words.upper()} is not supported for cursors", hint)
+
+
+def _parse_declare(reader: _Reader) -> Command:
+    name = _parse_cursor_name(reader)
+    while any(reader.accept(words) for words in ("no scroll", "insensitive", "asensitive")):
+        pass
+    _refuse_words(reader, "binary", "scroll")
+    reader.expect("cursor")
+    _refuse_words(reader, "with hold")
+    reader.accept("without hold")
+    reader.expect("for")
+    return Declare(name, reader.take_until(None))
+
+
+def _parse_fetch(reader: _Reader) -> Command:
+    _refuse_words(reader, "prior", "first", "last", "absolute", "relative", "backward")
+    count: int | None = 1
+    if not reader.accept("next"):
+        reader.accept("forward")
+        if reader.accept("all"):
+            count = None
+        elif reader.tokens and reader.tokens[0].kind == "number":
+            if not re.fullmatch("0*[1-9][0-9]{0,17}", number := reader.take("number")):
+                raise SqlError(State.FEATURE_NOT_SUPPORTED, f"FETCH {number} is not supported", "Give a positive count, or ALL.")
+            count = int(number.lstrip("0"))
+    if not reader.accept("from"):
+        reader.accept("in")
+    return Fetch(_parse_cursor_name(reader), count)
+
+
+def _parse_copy(reader: _Reader) -> Command:
+    if reader.accept("("):
+        query = reader.take_until(")")
+    else:
+        table = [reader.take_name()]
+        while reader.accept("."):
+            table.append(reader.take_name())
+        columns = ", ".join(map(_quote, _parse_names(reader))) if reader.accept("(") else "*"
+        if columns != "*":
+            reader.expect(")")
+        query = f"SELECT {columns} FROM {'.'.join(map(_quote, table))}"
+    if not reader.accept("to stdout"):
+        hint = "Use INSERT to write keys, and psql's \\copy to write a file."
+        raise SqlError(State.FEATURE_NOT_SUPPORTED, "only COPY … TO STDOUT is supported", hint)
+    reader.accept("with")
+    options: dict[str, str | Sequence[str]] = {}
+    is_list = reader.accept("(")
+    while reader.tokens and not (is_list and reader.tokens[0].text == ")" and options):
+        if is_list and options:
+            reader.expect(",")
+        name, value = _parse_copy_option(reader) if is_list else _parse_old_copy_option(reader)
+        if name in options:
+            raise SqlError(State.SYNTAX_ERROR, "conflicting or redundant options")
+        options[name] = value
+    if is_list:
+        reader.expect(")")
+    return Copy(query, options)
+
+
+def _quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _parse_names(reader: _Reader) -> list[str]:
+    names: list[str] = []
+    while not names or reader.accept(","):
+        names.append(reader.take_name())
+    return names
+
+
+def _parse_copy_option(reader: _Reader) -> tuple[str, str | Sequence[str]]:
+    name = reader.take_name()
+    if name == "force_quote":
+        if reader.accept("*"):
+            return name, "*"
+        reader.expect("(")
+        columns = _parse_names(reader)
+        reader.expect(")")
+        return name, columns
+    has_value = name not in ("header", "freeze") or (reader.tokens and reader.tokens[0].kind != "symbol")
+    return name, _parse_copy_value(reader) if has_value else "true"
+
+
+def _parse_old_copy_option(reader: _Reader) -> tuple[str, str | Sequence[str]]:
+    """Read an option in the syntax without parentheses, as in `CSV HEADER`."""
+    if reader.accept("force quote"):
+        return "force_quote", "*" if reader.accept("*") else _parse_names(reader)
+    for kind in ("binary", "csv"):
+        if reader.accept(kind):
+            return "format", kind
+    if reader.accept("header"):
+        return "header", "true"
+    for name in ("delimiter", "null", "quote", "escape", "encoding"):
+        if reader.accept(name):
+            reader.accept("as")
+            return name, _parse_copy_value(reader)
+    raise reader.build_error()
+
+
+def _parse_copy_value(reader: _Reader) -> str:
+    if not reader.tokens or reader.tokens[0].kind != "escaped":
+        return reader.take("word", "name", "string", "number")
+    try:
+        return re.sub(r"(?s)\\(.)", lambda match: _ESCAPED_CHARACTERS[match[1]], reader.take("escaped"))
+    except KeyError:
+        raise SqlError(State.FEATURE_NOT_SUPPORTED, r"only the escapes \t, \n, \r and \\ are supported here") from None
 
 
 def _parse_set(reader: _Reader) -> Command:
@@ -269,7 +438,10 @@ _PARSERS: Final[dict[str, Callable[[_Reader], Command]]] = {
     "abort": _parse_end,
     "savepoint": lambda reader: Savepoint("SAVEPOINT", reader.take_name()),
     "release": lambda reader: Savepoint("RELEASE", _parse_savepoint_name(reader)),
+    "declare": _parse_declare,
+    "fetch": _parse_fetch,
     "close": _parse_close,
+    "copy": _parse_copy,
     "set": _parse_set,
     "reset": _parse_reset,
     "show": lambda reader: Show(None if reader.accept("all") else _parse_setting_name(reader)),
