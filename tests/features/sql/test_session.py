@@ -91,7 +91,7 @@ def test_session_commands_have_the_same_outcomes_as_in_postgresql(sql_agent: Sql
 def test_unsupported_commands_and_settings_are_refused(sql_agent: SqlAgent) -> None:
     with sql_agent.connect() as connection:
         for text in (
-            "SET TIME ZONE 'Europe/Berlin'",
+            "SET TIME ZONE 'IST'",
             "SET DateStyle = 'ISO, DMY'",
             "SET client_encoding = LATIN1",
             "SET search_path = other",
@@ -118,12 +118,12 @@ def test_statement_timeout_can_only_be_lowered(sql_agent: SqlAgent) -> None:
             connection.execute("SELECT sum(a + b) FROM generate_series(1, 100000) a, generate_series(1, 100000) b")
 
 
-def test_startup_message_sets_the_defaults_except_the_time_zone() -> None:
+def test_startup_message_sets_the_defaults() -> None:
     settings = Settings(30)
     parameters = {"user": "u", "TimeZone": "Europe/Berlin", "client_encoding": "'utf-8'", "options": "-c statement_timeout=5s"}
-    assert settings.start(parameters) == ['time zone "Europe/Berlin" is not supported: this session uses UTC']
+    settings.start(parameters)
     settings.reset_all()
-    assert (settings.list_reported()["TimeZone"], settings.lowered_timeout_seconds) == ("UTC", 5)
+    assert (settings.list_reported()["TimeZone"], settings.lowered_timeout_seconds) == ("Europe/Berlin", 5)
     with pytest.raises(SqlError, match="LATIN1"):
         settings.start({"client_encoding": "LATIN1"})
 

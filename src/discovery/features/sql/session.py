@@ -17,6 +17,7 @@ from .copy_format import CopyFormat
 from .engine import Statement, parse_tree
 from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
+from .engine.zones import use_zone
 from .errors import SqlError, State
 from .results import CopyOutput, Cursors, Prepared, Result
 from .statements import commands
@@ -92,7 +93,7 @@ class Session:
 
     def start(self, parameters: Mapping[str, str]) -> None:
         """Apply the parameters of a startup message."""
-        self._warnings += self._settings.start(parameters)
+        self._settings.start(parameters)
 
     def split(self, text: str) -> list[str]:
         return split_statements(text)
@@ -170,6 +171,7 @@ class Session:
                 self._interruption.allow(self._settings.lowered_timeout_seconds),
                 call_at_checkpoints(self._interruption.check),
                 limit_depth(),
+                use_zone(self._settings.get("timezone")),
             ):
                 yield
         except BaseException:

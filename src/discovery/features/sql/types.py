@@ -22,7 +22,7 @@ class SqlType(IntEnum):
     OID_ARRAY = 1028  # list[int | None]; only for asyncpg's lookup of types, which the engine never sees
     DATE = 1082  # date
     TIMESTAMP = 1114  # datetime without a zone
-    TIMESTAMPTZ = 1184  # datetime in UTC
+    TIMESTAMPTZ = 1184  # datetime with an offset; a parameter without one is in the session's zone
     INTERVAL = 1186  # Interval
     NUMERIC = 1700  # Decimal or int
     JSONB = 3802  # str, the encoded document

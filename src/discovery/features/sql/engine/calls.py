@@ -7,13 +7,14 @@ from sqlglot import exp
 
 from ..errors import SqlError, State
 from .aggregates import AGGREGATES, ORDERED_AGGREGATES, WINDOW_FUNCTIONS
-from .casts import coerce, resolve_unknown
+from .casts import cast, coerce, resolve_unknown
 from .constants import make_constant
 from .functions import SET_FUNCTIONS
 from .names import get_function_name
 from .overloads import Overloads, apply, choose
 from .scope import Scope, require_only
 from .values import Value, refuse, require_order
+from .zones import depends_on_zone
 
 Translate: TypeAlias = Callable[[exp.Expr, Scope], Value]
 
@@ -60,6 +61,9 @@ def translate_call(node: exp.Expr, scope: Scope, translate: Translate) -> Value:
     arguments = [translate(each, scope) for each in node.expressions]
     if window:
         return call(WINDOW_FUNCTIONS, name, arguments, over=window)
+    if name == "date" and len(arguments) == 1 and arguments[0].on_type is None:
+        # This is a cast. A conversion to `timestamptz` before it could change the day.
+        return cast(arguments[0], "date")
     if name in SET_FUNCTIONS:
         if "_each" in name:
             raise refuse(f"{name} outside FROM")
@@ -119,7 +123,8 @@ def _translate_window(node: exp.Expr, scope: Scope, translate: Translate) -> str
         kind = frame.text("kind").upper()
         if kind not in ("ROWS", "RANGE", "GROUPS"):
             raise refuse("this window frame")
-        start, end = (_translate_frame_limit(frame, side, scope, translate) for side in ("start", "end"))
+        types = [translate(key.this, scope).type for order in clauses.get("order", ()) for key in order.expressions]
+        start, end = (_translate_frame_limit(frame, side, types, scope, translate) for side in ("start", "end"))
         sql += f" {kind} BETWEEN {start} AND {end}"
     return sql
 
@@ -138,7 +143,7 @@ def _collect_window_clauses(node: exp.Expr, scope: Scope) -> dict[str, list[exp.
     return clauses
 
 
-def _translate_frame_limit(frame: exp.Expr, side: str, scope: Scope, translate: Translate) -> str:
+def _translate_frame_limit(frame: exp.Expr, side: str, key_types: Sequence[str], scope: Scope, translate: Translate) -> str:
     limit = frame.args.get(side) or "CURRENT ROW"
     direction = {"PRECEDING": " PRECEDING", "FOLLOWING": " FOLLOWING"}.get(frame.text(f"{side}_side").upper(), "")
     if isinstance(limit, str):
@@ -148,4 +153,6 @@ def _translate_frame_limit(frame: exp.Expr, side: str, scope: Scope, translate: 
         offset = coerce(offset, "int8", "ROWS")
     elif offset.type == "unknown":
         offset = coerce(offset, "interval", "RANGE")
+    if offset.type == "interval" and "timestamptz" in key_types and depends_on_zone(offset):
+        raise refuse("in this time zone, a RANGE that has days or months or is not constant", "Use hours, such as '24 hours'.")
     return offset.sql + direction

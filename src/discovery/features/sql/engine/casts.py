@@ -7,6 +7,7 @@ from typing import Final
 from ..errors import SqlError, State
 from .constants import FALSE, INTEGER, NUMBER, TIME, TRUE, make_constant, read_constant
 from .values import FREE_SCALE, INTEGERS, JSONS, NUMBERS, TIMES, UNKNOWN, Digits, Value, make_value, quote, refuse
+from .zones import is_utc, to_local, to_utc
 
 _SIMPLE_INTERVAL: Final = r"(-?\d+ (year|month|week|day|hour|minute|second)s? ?)+"
 _FROM_TEXT: Final = {
@@ -59,6 +60,8 @@ def cast(value: Value, target: str) -> Value:
     # DuckDB's direct conversion of a long decimal is not the nearest float.
     is_long = source == "numeric" and target.startswith("float") and value.scale > 6
     sql = f"CAST({value.sql} AS VARCHAR)" if is_long else template.replace("{0}", value.sql)
+    if "timestamptz" in (source, target) and not is_utc():
+        sql = _convert_in_zone(value, sql)
     if source == "jsonb" and target in INTEGERS:
         return cast(cast(value, "numeric"), target)
     if target == "numeric" and source not in INTEGERS:
@@ -70,6 +73,15 @@ def cast(value: Value, target: str) -> Value:
     return replace(result, is_constant=value.is_constant, constant=value.constant) if is_same_number else result
 
 
+def _convert_in_zone(value: Value, in_utc: str) -> str:
+    """Return a cast from or to `timestamptz`. `in_utc` is that cast in a session with the zone UTC."""
+    if value.type == "timestamptz":
+        return to_local(in_utc)
+    if value.type == "text":
+        return f"CASE WHEN regexp_matches({value.sql}, '^.{{16}}.*[-+ZU]') THEN {in_utc} ELSE {to_utc(in_utc)} END"
+    return to_utc(in_utc)
+
+
 def _format(value: Value) -> str:
     if value.type.endswith("[]"):
         item = format_output(Value("item", value.type[:-2], value.scale, value.digits))
@@ -78,6 +90,8 @@ def _format(value: Value) -> str:
         raise refuse("text from a numeric whose scale varies", "Use round(value, digits).")
     if value.digits is Digits.TRIMMED:
         return f"_trim_zeros({value.sql})"
+    if value.type == "timestamptz" and not is_utc():
+        return f"_format_in_zone({value.sql}, {to_local(value.sql)})"
     if value.type not in _TO_TEXT:
         raise refuse(f"a cast from {value.type} to text")
     return _TO_TEXT[value.type].format(value.sql)

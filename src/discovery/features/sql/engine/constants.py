@@ -14,7 +14,8 @@ from typing import Final, NoReturn
 
 from ..errors import SqlError, State
 from ..types import Interval
-from .values import INTEGERS, MAX_DIGITS, UNKNOWN, Value, make_value, quote, refuse
+from .values import INTEGERS, MAX_DIGITS, TIMES, UNKNOWN, Value, make_value, quote, refuse
+from .zones import to_local, to_utc
 
 INTEGER: Final = r"\s*[-+]?[0-9]+\s*"
 NUMBER: Final = r"\s*[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,3})?\s*"
@@ -64,6 +65,8 @@ def make_constant(constant: object, type_name: str) -> Value:
         value = make_value(f"unhex('{constant.hex()}')", type_name)
     elif isinstance(constant, datetime) and constant.tzinfo:
         value = make_value(quote(str(constant.astimezone(UTC).replace(tzinfo=None))), type_name)
+    elif type_name == "timestamptz":
+        value = make_value(to_utc(quote(str(constant))), type_name)
     else:
         value = make_value(quote(str(constant)), type_name)
     return replace(value, is_constant=True, constant=constant)
@@ -80,12 +83,23 @@ def make_number(text: str) -> Value:
 
 def read_constant(text: str, type_name: str) -> Value:
     """Return a quoted literal as a value of a type. Raise `SqlError`."""
+    if type_name in TIMES and (word := text.strip().lower()) in ("now", *_RELATIVE_DAYS):
+        return _read_relative_time(word, type_name)
     try:
         return make_constant(_read(text, type_name), type_name)
     except (ValueError, OverflowError):
         is_time = type_name.startswith(("date", "time", "interval"))
         state = State.INVALID_DATETIME_FORMAT if is_time else State.INVALID_TEXT_REPRESENTATION
         raise SqlError(state, f'invalid input syntax for type {type_name}: "{text}"') from None
+
+
+def _read_relative_time(word: str, type_name: str) -> Value:
+    if (word, type_name) == ("now", "timestamptz"):
+        return make_value("now()", type_name)
+    local = to_local("now()")
+    if word in _RELATIVE_DAYS:
+        local = f"CAST({local} AS DATE) + {_RELATIVE_DAYS[word]}"
+    return make_value(to_utc(local) if type_name == "timestamptz" else local, type_name)
 
 
 def _read(text: str, type_name: str) -> object:
@@ -142,17 +156,15 @@ def _read_json(text: str) -> str:
 
 
 def _read_time(text: str) -> datetime:
-    """Return a time with the offset that it was written with, or else in UTC."""
-    text, now = text.strip(), datetime.now(UTC)
-    if text.lower() in _RELATIVE_DAYS:
-        return now.replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(_RELATIVE_DAYS[text.lower()])
-    if named := {"now": now, "epoch": datetime.fromtimestamp(0, UTC)}.get(text.lower()):
-        return named
+    """Return a time with the offset that it was written with, if any."""
+    text = text.strip()
+    if text.lower() == "epoch":
+        return datetime.fromtimestamp(0, UTC)
     time = datetime.fromisoformat(re.sub(r" (?=[-+Z])", "", _require(TIME, text).replace("UTC", "Z")))
     # Python drops the digits after the microseconds, and PostgreSQL rounds.
     if fraction := re.search(r"\.\d+", text):
         time = time.replace(microsecond=0) + timedelta(microseconds=round(float(fraction[0]) * 1e6))
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    return time
 
 
 def _read_date(text: str) -> date:

@@ -3,9 +3,10 @@
 import json
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import date
 from decimal import Decimal
+from functools import cache
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
@@ -26,6 +27,7 @@ from .queries import translate_query
 from .scope import Context, Query, Scope
 from .sources import quote_name
 from .values import TYPE_NAMES, get_storage
+from .zones import FIXED_OFFSET
 
 MAX_RESULT_BYTES: Final = 256 << 20
 
@@ -48,6 +50,8 @@ _FROM_JSON: Final = {
     SqlType.TIMESTAMPTZ: "CAST({} AS TIMESTAMPTZ)",
     **{each: """from_json({}, '["VARCHAR"]')""" for each, name in TYPE_NAMES.items() if name.endswith("[]")},
 }
+_SHORT_ZONES: Final = ("CET", "EET", "EST", "HST", "MET", "MST", "PRC", "ROC", "ROK", "WET")
+"""The zones with three letters that PostgreSQL has. DuckDB also takes ambiguous abbreviations, such as IST."""
 
 _Tables: TypeAlias = dict[str, Sequence[Column]]
 
@@ -186,6 +190,18 @@ class Connection:
 
     def close(self) -> None:
         self._connection.close()
+
+
+def find_zone(text: str) -> str | None:
+    """Return the name of a time zone as PostgreSQL spells it, or None if it is not supported. Raise `SqlError`."""
+    return text.upper() if FIXED_OFFSET.fullmatch(text.upper()) else _list_zones().get(text.lower())
+
+
+@cache
+def _list_zones() -> dict[str, str]:
+    with _convert_errors(), closing(duckdb.connect(config=_CONFIGURATION)) as connection:
+        rows = connection.execute("SELECT name FROM pg_timezone_names() WHERE name NOT LIKE 'SystemV/%'").fetchall()
+    return {name.lower(): name for (name,) in rows if len(name) != 3 or name in _SHORT_ZONES}
 
 
 @contextmanager

@@ -193,8 +193,8 @@ def encode(value: Value) -> Value:
     elif value.type in (*JSONS, *NUMBERS, "bool"):
         sql = cast(value, "text").sql
     elif value.type.startswith("timestamp"):
-        zone = ":00" if value.type == "timestamptz" else ""
-        sql = f"""'"' || replace({cast(value, "text").sql}, ' ', 'T') || '{zone}"'"""
+        # An offset always has its minutes here.
+        sql = rf"""'"' || regexp_replace(replace({cast(value, "text").sql}, ' ', 'T'), '[-+]\d\d$', '\0:00') || '"'"""
     else:
         sql = f"to_json({cast(value, 'text').sql})"
     return make_value(sql, "json")

@@ -96,12 +96,14 @@ _OPERATORS: Final[dict[str, Template]] = {
     "^(numeric,numeric) numeric": None,
     **{
         f"{operator}({each},interval) {each}": f"{{0}} {operator} {{1}}"
-        for each in ("timestamp", "timestamptz", "interval")
+        for each in ("timestamp", "interval")
         for operator in "+-"
     },
+    **{f"{operator}(timestamptz,interval) timestamptz": partial(times.shift, operator) for operator in "+-"},
     **{f"{operator}(date,interval) timestamp": f"{{0}} {operator} {{1}}" for operator in "+-"},
     **{f"{operator}(date,int4) date": f"{{0}} {operator} {{1}}" for operator in "+-"},
-    **{f"+(interval,{each}) {each}": "{0} + {1}" for each in ("timestamp", "timestamptz")},
+    "+(interval,timestamp) timestamp": "{0} + {1}",
+    "+(interval,timestamptz) timestamptz": lambda interval, time: times.shift("+", time, interval),
     "+(interval,date) timestamp": "{0} + {1}",
     "-(date,date) int4": "{0} - {1}",
     "-(timestamp,timestamp) interval": "{0} - {1}",
@@ -235,18 +237,18 @@ _NUMBERS: Final[dict[str, Template]] = {
 _TIMES: Final[dict[str, Template]] = {
     **{f"date_trunc(text,{each}) {each}": times.truncate for each in ("timestamptz", "timestamp", "interval")},
     **{f"extract(text,{each}) numeric": times.extract for each in ("timestamptz", "timestamp", "date", "interval")},
-    **{f"date_part(text,{each}) float8": times.extract_float for each in ("timestamptz", "timestamp", "interval")},
+    **{f"date_part(text,{each}) float8": times.extract_float for each in ("timestamptz", "timestamp", "date", "interval")},
     **{f"date_bin(interval,{each},{each}) {each}": "_bin({0}, {1}, {2})" for each in ("timestamptz", "timestamp")},
-    **{f"age({each},{each}) interval": "age({0}, {1})" for each in ("timestamptz", "timestamp")},
+    **{f"age({each},{each}) interval": times.measure_age for each in ("timestamptz", "timestamp")},
     **{f"to_char({each},text) text": times.format_time for each in ("timestamptz", "timestamp")},
     "timezone(text,timestamptz) timestamp": times.change_zone,
     "timezone(text,timestamp) timestamptz": times.change_zone,
-    "age(timestamptz) interval": "age(CAST(current_date AS TIMESTAMP), {0})",
+    **{f"age({each}) interval": times.measure_age_today for each in ("timestamptz", "timestamp")},
     "date_trunc(text,timestamptz,text) timestamptz": times.truncate_in_zone,
     "to_char(interval,text) text": times.format_interval,
     "justify_hours(interval) interval": "_justify_hours(_months({0}), day({0}) * 86400000000 + _microseconds({0}))",
     "justify_interval(interval) interval": "_justify((_months({0}) * 30 + day({0})) * 86400000000 + _microseconds({0}))",
-    "date(timestamptz) date": "{0}",
+    "date(timestamptz) date": lambda time: cast(time, "date"),
     "to_timestamp(float8) timestamptz": "make_timestamp(CAST({0} * 1e6 AS BIGINT))",
     "make_date(int4,int4,int4) date": "make_date({0}, {1}, {2})",
     "make_interval(int4,int4,int4,int4,int4,int4,float8) interval": """_interval({0} * 12 + {1}, {2} * 7 + {3},
@@ -294,10 +296,8 @@ SET_FUNCTIONS: Final = index_overloads(
             f"generate_series({each},{each},{each}) {each}[]": "generate_series({0}, {1}, _step({2}, 0))"
             for each in ("int4", "int8")
         },
-        **{
-            f"generate_series({each},{each},interval) {each}[]": "generate_series({0}, {1}, _step({2}, INTERVAL 0 DAY))"
-            for each in ("timestamptz", "timestamp")
-        },
+        "generate_series(timestamptz,timestamptz,interval) timestamptz[]": times.list_series,
+        "generate_series(timestamp,timestamp,interval) timestamp[]": times.SERIES,
         "generate_subscripts(T[],int4) int4[]": "CASE WHEN {1} = 1 THEN generate_series(1, len({0})) END",
         "regexp_matches(text,text) text[][]": patterns.list_matches,
         "regexp_matches(text,text,text) text[][]": patterns.list_matches,

@@ -76,6 +76,9 @@ _DEFINITIONS: Final = {
     "_read_time(x)": r"""CAST(CAST(regexp_replace(x, '^(.{16})( ?[-+ZU]|$)', '\1:00\2') AS TIMESTAMPTZ) AS TIMESTAMP)
         + _rounding(x)""",
     "_read_local_time(x)": r"CAST(regexp_extract(x, '^.{10}(.[0-9:.]+)?') AS TIMESTAMP) + _rounding(x)",
+    "_format_offset(s)": r"""CASE WHEN s < 0 THEN '-' ELSE '+' END
+        || regexp_replace(CAST(to_seconds(abs(s)) AS VARCHAR), '(:00)+$', '')""",
+    "_format_in_zone(x, shown)": "CAST(shown AS VARCHAR) || _format_offset((epoch_us(shown) - epoch_us(x)) // 1000000)",
     "_interval(months, days, us)": """to_months(CAST(months AS INTEGER)) + to_days(CAST(days AS INTEGER))
         + to_microseconds(CAST(us AS BIGINT))""",
     "_months(x)": "year(x) * 12 + month(x)",

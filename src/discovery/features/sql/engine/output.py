@@ -2,12 +2,13 @@
 
 import json
 from collections.abc import Callable
-from datetime import UTC
+from datetime import UTC, timezone
 from decimal import Decimal
 from typing import Any
 
 from ..types import Interval, SqlType
 from .values import SQL_TYPES, Digits, Value, refuse
+from .zones import is_utc, to_local
 
 
 def get_sql_type(type_name: str) -> SqlType:
@@ -21,16 +22,22 @@ def select_output(value: Value, column: str) -> str:
     """Return the expression to fetch. As a `timedelta`, an interval would lose its months."""
     if value.type == "interval":
         return f"CASE WHEN {column} IS NOT NULL THEN [_months({column}), day({column}), _microseconds({column})] END"
-    if value.type.startswith(("date", "timestamp")):
-        # DuckDB returns a text for a year that Python cannot represent.
-        return f"CASE WHEN year({column}) NOT BETWEEN 1 AND 9999 THEN _fail('22008 the year is out of range') ELSE {column} END"
-    return column
+    if value.type == "timestamptz" and not is_utc():
+        return f"CASE WHEN {column} IS NOT NULL THEN [{_limit_year(column)}, {_limit_year(to_local(column))}] END"
+    return _limit_year(column) if value.type.startswith(("date", "timestamp")) else column
+
+
+def _limit_year(time: str) -> str:
+    # DuckDB returns a text for a year that Python cannot represent.
+    return f"CASE WHEN year({time}) NOT BETWEEN 1 AND 9999 THEN _fail('22008 the year is out of range') ELSE {time} END"
 
 
 def find_converter(value: Value) -> Callable[[Any], object] | None:
     """Return the function for fetched values other than NULL, if they need one."""
     if value.type == "numeric" and value.digits is not Digits.FIXED:
         return _show_quotient if value.digits is Digits.QUOTIENT else _trim
+    if value.type == "timestamptz" and not is_utc():
+        return lambda times: times[1].replace(tzinfo=timezone(times[1] - times[0]))
     converters: dict[str, Callable[[Any], object]] = {
         "interval": lambda parts: Interval(*parts),
         "timestamptz": lambda time: time.replace(tzinfo=UTC),

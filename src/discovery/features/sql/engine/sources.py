@@ -14,7 +14,9 @@ from .names import get_function_name
 from .overloads import apply, choose
 from .parsing import find_cte, get_table_name
 from .scope import Field, Query, Relation, Scope, find_field, require_only
+from .times import SERIES
 from .values import TYPE_NAMES, Value, make_value, refuse
+from .zones import depends_on_zone
 
 
 def quote_name(name: str) -> str:
@@ -149,9 +151,10 @@ def _translate_function(function: exp.Expr, entry: exp.Expr, scope: Scope) -> tu
     fields = [Field("value" if "_each" in name or "_elements" in name else label, unnest(items))]
     if others:
         fields = [Field(name, unnest(each)) for each in (items, *others)]
-    if name == "generate_series" and not has_ordinal and all(each.is_constant for each in arguments):
+    is_series = name == "generate_series" and not (items.type == "timestamptz[]" and depends_on_zone(arguments[2]))
+    if is_series and not has_ordinal and all(each.is_constant for each in arguments):
         # As an array, a long series would not fit into memory.
-        rows = str(overload.template).format(*(each.sql for each in arguments))
+        rows = (overload.template if isinstance(overload.template, str) else SERIES).format(*(each.sql for each in arguments))
         return label, make_query([Field(label, make_value("generate_series", items.type[:-2]))], f"FROM {rows}")
     if "_each" in name:
         fields.insert(0, Field("key", unnest(documents.list_keys(arguments[0]))))

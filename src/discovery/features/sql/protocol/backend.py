@@ -69,7 +69,7 @@ class Backend:
         self._statements = Names[Statement](
             "prepared statement", State.INVALID_SQL_STATEMENT_NAME, State.DUPLICATE_PREPARED_STATEMENT, MAX_STATEMENT_BYTES
         )
-        self._portals = Portals()
+        self._portals = Portals(lambda: session.settings.get("TimeZone", ""))
         session.on_deallocate = self._deallocate
         session.on_close_portals = self._portals.clear
         session.cursors = self._portals
@@ -266,7 +266,7 @@ class Backend:
 
     def _execute(self, body: bytes) -> Iterator[bytes]:
         name, max_rows = messages.decode_execute(body)
-        portal = self._portals.get(name)
+        portal = self._portals.resume(name)
         if (result := portal.result) is None:
             if name:
                 self._portals.require_memory()

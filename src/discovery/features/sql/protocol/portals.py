@@ -38,6 +38,8 @@ class Portal:
     is_binary: Sequence[bool]
     result: Result | None = None
     sent_rows: int = 0
+    zone: str = ""
+    """Time zone of the session when the portal was opened."""
     cursor_number: int = 0
     """Position among the `DECLARE` statements of the connection, or 0 for a portal from `Bind`."""
 
@@ -158,9 +160,22 @@ class Names(Generic[T]):
 class Portals(Names[Portal]):
     """Portals from `Bind`, and cursors from `DECLARE`. They share their names and limits."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_zone: Callable[[], str]) -> None:
         super().__init__("portal", State.INVALID_CURSOR_NAME, State.DUPLICATE_CURSOR, MAX_PORTAL_BYTES)
+        self._get_zone = get_zone
         self._declared = 0
+
+    def add(self, name: str, entry: Portal, size_bytes: int) -> None:
+        entry.zone = self._get_zone()
+        super().add(name, entry, size_bytes)
+
+    def resume(self, name: str) -> Portal:
+        """Return a portal to read its rows. They are computed only once, so they cannot follow a change of the time zone."""
+        portal = self.get(name)
+        if portal.prepared.columns is not None and portal.zone != self._get_zone():
+            message = f'the time zone has changed since portal "{name}" was opened'
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, message, "Set the time zone before you open a cursor.")
+        return portal
 
     def declare(self, name: str, query: Prepared, run: Callable[[], Result]) -> None:
         self.require_free(name)
@@ -178,7 +193,7 @@ class Portals(Names[Portal]):
         return portal.prepared.columns
 
     def fetch(self, name: str, count: int | None) -> Sequence[Row]:
-        portal = self.get(name)
+        portal = self.resume(name)
         rows = portal.result.rows[portal.sent_rows : count and portal.sent_rows + count] if portal.result else ()
         portal.sent_rows += len(rows)
         return rows

@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from ..engine.database import find_zone
+from ..engine.zones import UTC_NAME
 from ..errors import SqlError, State
 
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
@@ -49,6 +51,10 @@ def _convert_duration(text: str) -> str | None:
     if not duration_ms:
         return None if duration_ms is None else "0"
     return next(f"{duration_ms // size}{unit}" for unit, size in _UNIT_MS.items() if not duration_ms % size)
+
+
+def _convert_zone(text: str) -> str | None:
+    return UTC_NAME if re.fullmatch(_UTC, text, re.IGNORECASE) else find_zone(text)
 
 
 def _convert_search_path(text: str) -> str | None:
@@ -94,7 +100,7 @@ _SETTINGS: Final = {
         _Setting("session_authorization", "discovery", is_reported=True),
         _fix("standard_conforming_strings", "on", _ON, is_reported=True),
         _Setting("statement_timeout", "0", _convert_duration, _DURATION_HINT),
-        _fix("TimeZone", "UTC", _UTC, "Convert times with AT TIME ZONE.", is_reported=True),
+        _Setting("TimeZone", UTC_NAME, _convert_zone, "Use a name such as Europe/Berlin.", is_reported=True),
         _Setting("transaction_deferrable", "off", _convert_boolean),
         _Setting("transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
         _Setting("transaction_read_only", "off", _convert_boolean),
@@ -127,22 +133,16 @@ class Settings:
         """Values that end with the transaction, even if it is committed."""
         self.rollback()
 
-    def start(self, parameters: Mapping[str, str]) -> list[str]:
-        """Take the defaults from a startup message, and return warnings. Raises `SqlError`."""
+    def start(self, parameters: Mapping[str, str]) -> None:
+        """Take the defaults from a startup message. Raises `SqlError`."""
         options = parameters.get("options", "").strip()
         if _OPTION.sub("", options):
             raise SqlError(State.SYNTAX_ERROR, "invalid command-line argument in options", "Write each as -c NAME=VALUE.")
         given = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
         given |= {name: value for name, value in parameters.items() if name not in _CONNECTION_FIELDS}
-        warnings = []
         for name, value in given.items():
-            # JDBC always sends the zone of its JVM, and could not connect otherwise.
-            if name.lower() == "timezone" and not re.fullmatch(_UTC, value, re.IGNORECASE):
-                warnings.append(f'time zone "{value}" is not supported: this session uses UTC')
-            else:
-                self._defaults[name.lower()] = self._convert(name.lower(), value)
+            self._defaults[name.lower()] = self._convert(name.lower(), value)
         self.rollback()
-        return warnings
 
     def get(self, name: str) -> str:
         return next(values[name] for values in (self._local, self._pending, self._committed, self._defaults) if name in values)

@@ -12,12 +12,12 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _TIME: Final = re.compile(
     r"""(?P<year>\d{4})-(?P<month>\d\d?)-(?P<day>\d\d?)
     (?:[ t](?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?P<fraction>\.\d+)?)?)?
-    [ ]?(?:z|utc|gmt|(?P<sign>[+-])(?P<hours>0?\d|1[0-5])(?::?(?P<minutes>[0-5]\d)(?::(?P<seconds>[0-5]\d))?)?)?""",
+    [ ]?(?P<zone>z|utc|gmt|(?P<sign>[+-])(?P<hours>0?\d|1[0-5])(?::?(?P<minutes>[0-5]\d)(?::(?P<seconds>[0-5]\d))?)?)?""",
     re.VERBOSE | re.ASCII,
 )
 
 
-def _parse(text: str) -> tuple[datetime, timedelta]:
+def _parse(text: str) -> tuple[datetime, timedelta | None]:
     """Return the local time and the offset of its zone. JDBC sends a zone even with a date, because it declares no type."""
     text = text.strip().lower()
     if text == "epoch":
@@ -31,12 +31,14 @@ def _parse(text: str) -> tuple[datetime, timedelta]:
     )
     local = datetime(year, month, day, hour, minute, second) + round(float(match["fraction"] or 0) * 1e6) * _MICROSECOND
     offset = timedelta(**{unit: int(match[unit] or 0) for unit in ("hours", "minutes", "seconds")})
+    if not match["zone"]:
+        return local, None
     return local, -offset if match["sign"] == "-" else offset
 
 
 def _parse_with_zone(text: str) -> datetime:
     local, offset = _parse(text)
-    return (local - offset).replace(tzinfo=UTC)
+    return local if offset is None else (local - offset).replace(tzinfo=UTC)
 
 
 def _remove_zone(value: datetime) -> datetime:
@@ -44,7 +46,12 @@ def _remove_zone(value: datetime) -> datetime:
 
 
 def _format_timestamp(value: datetime) -> str:
-    return _remove_zone(value).isoformat(" ", "microseconds").rstrip("0").removesuffix(".")
+    return value.replace(tzinfo=None).isoformat(" ", "microseconds").rstrip("0").removesuffix(".")
+
+
+def _format_with_zone(value: datetime) -> str:
+    offset = value.isoformat(timespec="seconds")[len("YYYY-MM-DDTHH:MM:SS") :]
+    return _format_timestamp(value) + (offset.removesuffix(":00") or "+00")
 
 
 def _pack_timestamp(value: datetime) -> bytes:
@@ -69,7 +76,7 @@ DATE: Final = Codec("date", date.isoformat, lambda text: _parse(text)[0].date(),
 TIMESTAMP: Final = Codec("timestamp", _format_timestamp, lambda text: _parse(text)[0], _pack_timestamp, _unpack_timestamp)
 TIMESTAMPTZ: Final = Codec(
     "timestamp with time zone",
-    lambda value: f"{_format_timestamp(value)}+00",
+    _format_with_zone,
     _parse_with_zone,
     _pack_timestamp,
     lambda data: _unpack_timestamp(data).replace(tzinfo=UTC),
