@@ -26,7 +26,7 @@ from .statements.executor import Arguments, Executor
 from .statements.interruption import Interruption
 from .statements.keys import Conflict
 from .statements.lexer import split_statements
-from .statements.settings import Settings, is_transaction_mode, spell_name
+from .statements.settings import ONLY_CATALOG, Settings, is_transaction_mode, spell_name
 from .statements.transaction import Transaction
 from .statements.writes import WRITES, Write
 from .tables import Instances
@@ -198,7 +198,10 @@ class Session:
         return self._executor
 
     def _parse(self, text: str) -> Statement:
-        return Statement(pg_catalog.rewrite(parse_tree(text)))
+        statement = Statement(pg_catalog.rewrite(parse_tree(text)))
+        if self._settings.get("search_path") == ONLY_CATALOG:
+            pg_catalog.require_schemas(statement)
+        return statement
 
     def _prepare_command(self, command: commands.Command, parameter_types: Sequence[SqlType | None]) -> Prepared:
         types = [each or SqlType.TEXT for each in parameter_types]

@@ -5,7 +5,7 @@ import string
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from sqlglot import TokenType, exp
 from sqlglot.dialects.postgres import Postgres
@@ -36,6 +36,13 @@ class _Parser(PostgresParser):
     def _advance(self, times: int = 1) -> None:
         checkpoint()
         super()._advance(times)
+
+    def _parse_types(self, *arguments: Any, **options: Any) -> exp.Expr | None:
+        """Also accept `regtype[]`, which pgcli uses."""
+        parsed = super()._parse_types(*arguments, **options)
+        if isinstance(parsed, exp.ObjectIdentifier) and self._match_pair(TokenType.L_BRACKET, TokenType.R_BRACKET):
+            return exp.DataType(this=exp.DType.ARRAY, expressions=[parsed], nested=True)
+        return parsed
 
 
 class Statement:

@@ -8,10 +8,10 @@ from sqlglot import exp
 from ..engine import Connection, Statement
 from .functions import FUNCTIONS
 from .relations import RELATIONS, create_settings
-from .rewriting import rewrite
+from .rewriting import require_schemas, rewrite
 from .type_lookup import TYPE_LOOKUP, is_type_lookup, look_up_types
 
-__all__ = ["TYPE_LOOKUP", "install", "is_type_lookup", "look_up_types", "rewrite"]
+__all__ = ["TYPE_LOOKUP", "install", "is_type_lookup", "look_up_types", "require_schemas", "rewrite"]
 
 _CALLED_BY_KEYWORDS: Final = frozenset({"current_database", "current_schema", "current_user"})
 

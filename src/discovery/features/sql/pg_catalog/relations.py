@@ -66,6 +66,14 @@ def _describe_attribute(table: str, number: int, column: Column) -> dict[str, ob
     }
 
 
+def _name_routine(described: Type, action: str) -> str:
+    """Return the name of a type's function for input or output. ADBC recognizes the types by these names."""
+    if described.element_oid:
+        return f"array_{action}"
+    has_separator = described.name.startswith(("date", "time", "interval", "json", "numeric"))
+    return f"{described.name}{'_' if has_separator else ''}{action}"
+
+
 def _describe_type(described: Type) -> dict[str, object]:
     return {
         "oid": int(described.oid),
@@ -78,7 +86,9 @@ def _describe_type(described: Type) -> dict[str, object]:
         "typdelim": ",",
         "typelem": int(described.element_oid),
         "typarray": described.array_oid,
-        "typinput": "array_in" if described.element_oid else f"{described.name}in",
+        "typinput": _name_routine(described, "in"),
+        "typreceive": _name_routine(described, "recv"),
+        "typsend": _name_routine(described, "send"),
         "typnotnull": False,
         "typtypmod": -1,
         **dict.fromkeys(("typrelid", "typbasetype", "typcollation"), 0),

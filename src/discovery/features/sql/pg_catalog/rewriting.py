@@ -4,12 +4,23 @@ from typing import Final
 
 from sqlglot import exp
 
+from ..engine import Statement
 from ..engine.aggregates import AGGREGATES, ORDERED_AGGREGATES
 from ..engine.checkpoints import checkpoint
+from ..engine.names import get_function_name
 from ..engine.parsing import find_cte, get_table_name
 from ..errors import SqlError, State
+from .objects import TABLE_OIDS
 from .relations import EMPTY_TABLES
 
+_USING_SEARCH_PATH: Final = {
+    "current_schema",
+    "current_schemas",
+    "pg_table_is_visible",
+    "regclassin",
+    "regclassout",
+    "to_regclass",
+}
 _GRAFANA_CALLS: Final = {"generate_series", "array_lower", "array_upper", "string_to_array", "current_setting"}
 
 
@@ -21,6 +32,11 @@ def rewrite(tree: exp.Expr) -> exp.Expr:
             _replace_clauses(select, exp.select(exp.Literal.string("public")))
         elif _has_no_rows(select):
             _remove_sources(select)
+    for comparison in tree.find_all(exp.EQ, exp.NEQ):
+        column, number = comparison.this, comparison.expression
+        if isinstance(column, exp.Column) and column.name in ("typreceive", "typsend") and number.is_int and number.name == "0":
+            # The columns have the names of functions. PostgreSQL shows the number 0, which means no function, as `-`.
+            number.replace(exp.Literal.string("-"))
     # Inner nodes come first, because a replacement copies its argument.
     for node in reversed(list(tree.find_all(exp.Cast, exp.Anonymous))):
         checkpoint()
@@ -30,6 +46,17 @@ def rewrite(tree: exp.Expr) -> exp.Expr:
         elif (name := node.name.lower()) in ("to_regclass", "to_regtype"):
             _replace_reference(node.parent if isinstance(node.parent, exp.Dot) else node, node.copy(), name.removeprefix("to_"))
     return tree
+
+
+def require_schemas(statement: Statement) -> None:
+    """Raise `SqlError` for a statement that would need the schema public in the search path."""
+    for table in statement.tree.find_all(exp.Table):
+        if not table.db and table.name in TABLE_OIDS and find_cte(table) is None:
+            hint = f"Write public.{table.name}, or add public to search_path."
+            raise SqlError(State.UNDEFINED_TABLE, f'relation "{table.name}" does not exist', hint)
+    for call in statement.tree.find_all(exp.Anonymous, exp.CurrentSchema):
+        if (name := get_function_name(call)) in _USING_SEARCH_PATH:
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{name} is not supported without the schema public in search_path")
 
 
 def _is_search_path(select: exp.Select) -> bool:

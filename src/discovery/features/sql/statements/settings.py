@@ -11,6 +11,8 @@ from ..engine.database import find_zone
 from ..engine.zones import UTC_NAME
 from ..errors import SqlError, State
 
+ONLY_CATALOG: Final = "pg_catalog"
+"""The only search path without the schema public."""
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
 # A regular expression cannot be interrupted and stops all threads, so these must take linear time for any text.
 _DURATION: Final = re.compile(r"\s*(\d{1,12}(?:\.\d*)?)\s*+(d|h|min|s|ms)?\s*")
@@ -58,7 +60,8 @@ def _convert_zone(text: str) -> str | None:
 
 
 def _convert_search_path(text: str) -> str | None:
-    return text if "public" in (schema.strip(' "') for schema in text.split(",")) else None
+    # postgres_fdw sets the path pg_catalog, and names the schema of each table.
+    return text if text == ONLY_CATALOG or "public" in (schema.strip(' "') for schema in text.split(",")) else None
 
 
 _convert_boolean: Final = _choose({"on": _ON, "off": _OFF})
