@@ -29,6 +29,8 @@ class Result(NamedTuple):
     """PostgreSQL's command tag, such as `SELECT 3` or `INSERT 0 1`. Empty for an empty statement."""
     rows: Sequence[Row] = ()
     warnings: Sequence[str] = ()
+    require_permissions: Callable[[], None] = lambda: None
+    """Raises `SqlError` if the permissions have changed since the rows were read. Call it before a later request gets rows."""
     copy: CopyOutput | None = None
     """How `COPY` sends the rows."""
 
@@ -41,7 +43,7 @@ class Cursors(Protocol):
 
     def get_columns(self, name: str) -> Sequence[Column]: ...
 
-    def fetch(self, name: str, count: int | None) -> Sequence[Row]:
+    def fetch(self, name: str, count: int | None) -> Result:
         """Return the next rows. None stands for all."""
 
     def close(self, name: str) -> None: ...

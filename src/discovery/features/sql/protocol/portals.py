@@ -49,6 +49,8 @@ class Portal:
 
     def send_rows(self, result: Result, max_rows: int) -> Iterator[bytes]:
         """Yield the next rows, all if `max_rows` is 0, and the message that ends them."""
+        if self.result is not None:
+            self.result.require_permissions()
         self.result = result
         if result.copy is not None:
             self.result = Result(result.tag)
@@ -192,11 +194,13 @@ class Portals(Names[Portal]):
             raise SqlError(State.OBJECT_NOT_IN_PREREQUISITE_STATE, f'portal "{name}" has no result to fetch from')
         return portal.prepared.columns
 
-    def fetch(self, name: str, count: int | None) -> Sequence[Row]:
+    def fetch(self, name: str, count: int | None) -> Result:
         portal = self.resume(name)
-        rows = portal.result.rows[portal.sent_rows : count and portal.sent_rows + count] if portal.result else ()
+        result = portal.result or Result("")
+        result.require_permissions()
+        rows = result.rows[portal.sent_rows : count and portal.sent_rows + count]
         portal.sent_rows += len(rows)
-        return rows
+        return Result(f"FETCH {len(rows)}", rows, require_permissions=result.require_permissions)
 
     def close(self, name: str) -> None:
         self.get(name)

@@ -20,6 +20,12 @@ _OPTION: Final = re.compile(r"(?<!\S)(?:-c\s*+|--)([^\s=]++)=((?:\\.|[^\s\\])*)\
 _ON: Final = "on|true|yes|1"
 _OFF: Final = "off|false|no|0"
 _UTC: Final = r"(etc/)?(utc|uct|gmt|zulu|universal|z)([+-]?0+(:00)?)?|[+-]?0+(:00)?"
+_TIMEOUT_KEYS: Final = {
+    "statement_timeout": "sql.statement_timeout",
+    "idle_session_timeout": "sql.idle_timeout",
+    "idle_in_transaction_session_timeout": "sql.idle_transaction_timeout",
+}
+"""Settings that a client can only lower, and the configuration keys of their limits."""
 _CONNECTION_FIELDS: Final = ("user", "database", "options")
 
 
@@ -65,11 +71,12 @@ def _convert_search_path(text: str) -> str | None:
 
 
 _convert_boolean: Final = _choose({"on": _ON, "off": _OFF})
-_convert_isolation: Final = _choose({level: level for level in ("read committed", "read uncommitted")})
+# The standard allows a stricter level than the requested one.
+_convert_isolation: Final = _choose({"repeatable read": "repeatable read|read (un)?committed"})
 _convert_level: Final = _choose(
     {level: level for level in ("debug5", "debug4", "debug3", "debug2", "debug1", "debug", "log", "notice", "warning", "error")}
 )
-_ISOLATION_HINT: Final = "Use READ COMMITTED. No update is lost, but keys that a transaction has only read are not checked."
+_ISOLATION_HINT: Final = "Use REPEATABLE READ. No update is lost, but keys that a transaction has only read are not checked."
 _DURATION_HINT: Final = 'Give a duration, such as "5s".'
 _SETTINGS: Final = {
     setting.name.lower(): setting
@@ -84,10 +91,11 @@ _SETTINGS: Final = {
         _fix("DateStyle", "ISO, MDY", r"iso(\s*,\s*(mdy|us))?|mdy|us", is_reported=True),
         _Setting("default_table_access_method", "heap"),
         _Setting("default_transaction_deferrable", "off", _convert_boolean),
-        _Setting("default_transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
+        _Setting("default_transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("default_transaction_read_only", "off", _convert_boolean, is_reported=True),
         _Setting("extra_float_digits", "1", _choose({digit: digit for digit in "123"}), "Numbers are never rounded: use 1 to 3."),
-        _fix("idle_in_transaction_session_timeout", "0", "0", "An idle transaction blocks no other client."),
+        _Setting("idle_in_transaction_session_timeout", "0", _convert_duration, _DURATION_HINT),
+        _Setting("idle_session_timeout", "0", _convert_duration, _DURATION_HINT),
         _Setting("in_hot_standby", "off", is_reported=True),
         _Setting("integer_datetimes", "on", is_reported=True),
         _fix("IntervalStyle", "postgres", "postgres", is_reported=True),
@@ -105,7 +113,7 @@ _SETTINGS: Final = {
         _Setting("statement_timeout", "0", _convert_duration, _DURATION_HINT),
         _Setting("TimeZone", UTC_NAME, _convert_zone, "Use a name such as Europe/Berlin.", is_reported=True),
         _Setting("transaction_deferrable", "off", _convert_boolean),
-        _Setting("transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
+        _Setting("transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("transaction_read_only", "off", _convert_boolean),
     )
 }
@@ -125,11 +133,12 @@ def is_transaction_mode(name: str) -> bool:
 class Settings:
     """Values by name in lower case. Changes are part of the current transaction."""
 
-    def __init__(self, max_timeout_seconds: float) -> None:
-        """Use the defaults. `max_timeout_seconds` limits `statement_timeout`; 0 is no limit."""
-        self._max_timeout_ms = round(max_timeout_seconds * 1000)
+    def __init__(self, max_timeout_seconds: float, max_idle_seconds: tuple[float, float] = (0, 0)) -> None:
+        """Use the defaults. The arguments limit the settings of `_TIMEOUT_KEYS`, in that order; 0 is no limit."""
+        limits = zip(_TIMEOUT_KEYS, (max_timeout_seconds, *max_idle_seconds), strict=True)
+        self._limits_ms = {name: round(seconds * 1000) for name, seconds in limits}
         self._defaults = {name: setting.default for name, setting in _SETTINGS.items()}
-        self._defaults["statement_timeout"] = self._convert("statement_timeout", "0")
+        self._defaults |= {name: self._convert(name, "0") for name in _TIMEOUT_KEYS}
         self._committed: dict[str, str] = {}
         self._pending: dict[str, str] = {}
         self._local: dict[str, str] = {}
@@ -160,7 +169,10 @@ class Settings:
     def lowered_timeout_seconds(self) -> float | None:
         """Value of `statement_timeout`, or None if it is the configured limit."""
         timeout_ms = _parse_duration_ms(self.get("statement_timeout"))
-        return timeout_ms / 1000 if timeout_ms and timeout_ms != self._max_timeout_ms else None
+        return timeout_ms / 1000 if timeout_ms and timeout_ms != self._limits_ms["statement_timeout"] else None
+
+    def get_seconds(self, name: str) -> float:
+        return (_parse_duration_ms(self.get(name)) or 0) / 1000
 
     def set(self, name: str, value: str | None, *, is_local: bool) -> None:
         """Change a setting. None is its default. Raises `SqlError`."""
@@ -201,12 +213,12 @@ class Settings:
             raise SqlError(State.INVALID_PARAMETER_VALUE, f'invalid value for parameter "{spelled}": "{text}"', setting.hint)
         if value is None:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, f'{spelled} "{text}" is not supported', setting.hint)
-        return self._limit_timeout(value) if name == "statement_timeout" and self._max_timeout_ms else value
+        return self._limit_timeout(name, value) if self._limits_ms.get(name) else value
 
-    def _limit_timeout(self, value: str) -> str:
+    def _limit_timeout(self, name: str, value: str) -> str:
         """Refuse a higher limit. Tools send 0 to remove a limit of their own, so it stands for the configured one."""
-        limit = _convert_duration(str(self._max_timeout_ms)) or "0"
-        if (_parse_duration_ms(value) or 0) > self._max_timeout_ms:
-            hint = "Raise sql.statement_timeout in the configuration of the agent."
-            raise SqlError(State.INVALID_PARAMETER_VALUE, f"statement_timeout {value} is above the limit of {limit}", hint)
+        limit = _convert_duration(str(self._limits_ms[name])) or "0"
+        if (_parse_duration_ms(value) or 0) > self._limits_ms[name]:
+            hint = f"Raise {_TIMEOUT_KEYS[name]} in the configuration of the agent."
+            raise SqlError(State.INVALID_PARAMETER_VALUE, f"{name} {value} is above the limit of {limit}", hint)
         return limit if value == "0" else value
