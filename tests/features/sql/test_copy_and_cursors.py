@@ -6,20 +6,18 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from tests.cluster.agents import until
+
 from .agents import SQL_PORT, SqlAgent
 from .protocol.test_flows import FIVE, WRONG, converse
 from .protocol.wire import SYNC, bind, describe, execute, parse, query, run
 from .sessions import observe
 
-TEXTS = (
-    r"""SELECT x AS "a,b", 1.5 AS "n"""
-    + "\t"
-    + r"""" FROM unnest(
-    ARRAY['', NULL, '\N', '\.', 'a,b;c|d', 'a"b''c', ' é ', 'NULL', 'a' || chr(8) || chr(9) || chr(10), chr(11) || chr(12), chr(13)]
-) AS x"""
-)
+TEXTS = r"""SELECT x AS "a,b", 1.5 AS "c\d" FROM unnest(ARRAY['', NULL, '\N', '\.', 'a,b;c|d', 'a"b''c', ' é ', 'NULL',
+    'a' || chr(8) || chr(9) || chr(10), chr(11) || chr(12), chr(13)]) AS x"""
 TYPES = r"""SELECT true, '\x00ff'::bytea, 1::int2, 2, 3::int8, 1.5::float4, 2.5::float8, 1.50, NULL::text, ARRAY['a b', NULL],
-    ARRAY[1], '{"a": "\n"}'::json, '[1]'::jsonb, date '2024-01-02', timestamp '2024-01-02 03:04', to_timestamp(0), interval '1 day'"""
+    ARRAY[1], '{"a": "\n"}'::json, '[1]'::jsonb, date '2024-01-02', timestamp '2024-01-02 03:04', to_timestamp(0),
+    interval '1 day'"""
 OPTIONS = (
     "",
     "WITH BINARY",
@@ -115,6 +113,17 @@ def test_cursor_keeps_the_rows_of_its_declaration(sql_agent: SqlAgent) -> None:
         connection.execute("DELETE FROM kv WHERE key LIKE 'cursor/%'")
         assert [cursor.fetchone(), cursor.fetchall()] == [("cursor/a",), [("cursor/b",)]]
         connection.rollback()
+
+
+def test_cursor_ends_with_the_permissions_that_read_its_rows(secure_agent: SqlAgent) -> None:
+    token = secure_agent.create_token('node "secure" { policy = "read" }')
+    with secure_agent.connect(token["SecretID"]) as connection:
+        connection.execute("BEGIN; DECLARE c CURSOR FOR SELECT name FROM nodes, generate_series(1, 3)")
+        assert connection.execute("FETCH c").fetchall() == [("secure",)]
+        secure_agent.http("PUT", f"/v1/acl/token/{token['AccessorID']}", {"Policies": []})
+        until(lambda: not connection.execute("SELECT name FROM nodes").fetchall(), "the new permissions")
+        assert observe(connection, "FETCH c")[0] == "40001"
+    secure_agent.http("DELETE", f"/v1/acl/token/{token['AccessorID']}")
 
 
 def test_cursors_share_the_memory_limit_of_portals(sql_agent: SqlAgent) -> None:

@@ -40,8 +40,10 @@ class CopyFormat:
         self._quote = _get_character(options, "quote", '"')
         self._require_distinct_marks()
         escape = _get_character(options, "escape", self._quote)
-        in_quotes = {each: escape + each for each in (self._quote, escape)}
-        self._escapes = str.maketrans(in_quotes if self._is_csv else {self._delimiter: "\\" + self._delimiter} | _ESCAPES)
+        in_quotes = {each: escape + each for each in (escape, self._quote)}
+        self._escapes = (
+            in_quotes if self._is_csv else _ESCAPES | {self._delimiter: _ESCAPES.get(self._delimiter, "\\" + self._delimiter)}
+        )
         self._special = re.compile(f"[\r\n{re.escape(self._delimiter + self._quote)}]")
         self._reserved = (self._null, _END_MARK) if len(names) == 1 else (self._null,)
         forced = options.get("force_quote", ())
@@ -57,9 +59,15 @@ class CopyFormat:
         if value is None:
             return self._null
         if not self._is_csv:
-            return value.translate(self._escapes)
+            return self._escape(value)
         if is_forced or value in self._reserved or self._special.search(value):
-            return self._quote + value.translate(self._escapes) + self._quote
+            return self._quote + self._escape(value) + self._quote
+        return value
+
+    def _escape(self, value: str) -> str:
+        # The escape character itself comes first. `str.translate` would stop all threads for seconds with a large value.
+        for character, escaped in self._escapes.items():
+            value = value.replace(character, escaped)
         return value
 
     def _require_distinct_marks(self) -> None:
