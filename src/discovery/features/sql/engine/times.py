@@ -135,13 +135,15 @@ def list_series(start: Value, end: Value, step: Value) -> Value:
     if not isinstance(parts, Interval) or sum(map(bool, parts)) > 1:
         raise refuse("in this time zone, a step that is not constant or that mixes months, days and hours", _ZONE_HINT)
     # The series in local time has one more step, because its order differs from that in UTC when the clocks go back.
-    local = SERIES.format(to_local(start.sql), f"{to_local(end.sql)} + {step.sql}", step.sql)
-    moment = f"CASE WHEN place = 1 THEN {start.sql} ELSE {to_utc('shown')} END"
+    local = SERIES.format(to_local("ends[1]"), f"{to_local('ends[2]')} + {step.sql}", step.sql)
+    moment = f"CASE WHEN place = 1 THEN ends[1] ELSE {to_utc('shown')} END"
     rows = f"list_transform({local}, lambda shown, place: {{'shown': shown, 'moment': {moment}}})"
-    rows = f"list_filter({rows}, lambda step: step.moment {'<=' if sum(parts) > 0 else '>='} {end.sql})"
+    rows = f"list_filter({rows}, lambda step: step.moment {'<=' if sum(parts) > 0 else '>='} ends[2])"
     failure = "_fail('0A000 a series through a local time that the clocks skip is not supported')"
     checked = f"CASE WHEN {to_local('step.moment')} = step.shown THEN step.moment ELSE {failure} END"
-    return make_value(f"list_transform({rows}, lambda step: {checked})", "timestamptz[]")
+    rows = f"list_transform({rows}, lambda step: {checked})"
+    # DuckDB allows no subquery in a lambda.
+    return make_value(f"list_transform([[{start.sql}, {end.sql}]], lambda ends: {rows})[1]", "timestamptz[]")
 
 
 def measure_age(later: Value, earlier: Value) -> Value:
@@ -150,7 +152,8 @@ def measure_age(later: Value, earlier: Value) -> Value:
     sql = f"age({first}, {second})"
     if first != later.sql:
         failure = "_fail('0A000 age within the hour that the clocks repeat is not supported')"
-        sql = f"CASE WHEN {first} <> {second} AND ({first} < {second}) <> ({later.sql} < {earlier.sql}) THEN {failure} ELSE {sql} END"
+        is_reversed = f"{first} <> {second} AND ({first} < {second}) <> ({later.sql} < {earlier.sql})"
+        sql = f"CASE WHEN {is_reversed} THEN {failure} ELSE {sql} END"
     return make_value(sql, "interval")
 
 
