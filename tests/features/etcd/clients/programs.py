@@ -24,9 +24,9 @@ def run(*command: str | Path, folder: Path | None = None, **variables: str) -> s
     return done.stdout
 
 
-def install_python_client(name: str) -> Path:
-    """Install the packages of `python/NAME.lock` in a cached environment of their own, and return its interpreter."""
-    lock = PYTHON_CLIENTS / f"{name}.lock"
+def install_python_client(name: str, locks: Path = PYTHON_CLIENTS) -> Path:
+    """Install the packages of `LOCKS/NAME.lock` in a cached environment of their own, and return its interpreter."""
+    lock = locks / f"{name}.lock"
     digest = hashlib.sha256(lock.read_bytes() + sys.version.encode()).hexdigest()[:12]
     folder = CACHE / f"{name}-{digest}"
     python, complete = folder / "bin/python", folder / "complete"

@@ -161,6 +161,7 @@ RELATIONS: Final[Mapping[str, Relation]] = {
     ),
     # Tools name these empty tables in outer joins, which need columns.
     "pg_attrdef": _create([], oid=_INT4, adrelid=_INT4, adnum=_INT4, adbin=_TEXT),
+    "pg_collation": _create([], oid=_INT4, collname=_TEXT, collnamespace=_INT4),
     "pg_constraint": _create([], oid=_INT4, conname=_TEXT, contype=_TEXT, conrelid=_INT4, confrelid=_INT4),
     "pg_description": _create([], objoid=_INT4, classoid=_INT4, objsubid=_INT4, description=_TEXT),
     "pg_extension": _create([], oid=_INT4, extname=_TEXT, extnamespace=_INT4, extversion=_TEXT),
@@ -169,7 +170,7 @@ RELATIONS: Final[Mapping[str, Relation]] = {
 
 EMPTY_TABLES: Final = frozenset(
     {name for name, relation in RELATIONS.items() if not relation.rows}
-    | {"pg_auth_members", "pg_collation", "pg_enum", "pg_inherits", "pg_opclass", "pg_policy", "pg_proc", "pg_publication"}
+    | {"pg_auth_members", "pg_enum", "pg_inherits", "pg_opclass", "pg_policy", "pg_proc", "pg_publication"}
     | {"pg_sequence", "pg_statistic_ext", "pg_trigger", "pg_views"}
 )
 """Tables of objects that this database does not have."""
