@@ -196,7 +196,7 @@ def encode(value: Value) -> Value:
         # An offset always has its minutes here.
         sql = rf"""'"' || regexp_replace(replace({cast(value, "text").sql}, ' ', 'T'), '[-+]\d\d$', '\0:00') || '"'"""
     else:
-        sql = f"to_json({cast(value, 'text').sql})"
+        sql = f"to_json({format_output(value)})"
     return make_value(sql, "json")
 
 

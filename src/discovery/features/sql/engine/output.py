@@ -7,7 +7,8 @@ from decimal import Decimal
 from typing import Any
 
 from ..types import Interval, SqlType
-from .values import SQL_TYPES, Digits, Value, refuse
+from .casts import format_output
+from .values import NETWORKS, SQL_TYPES, Digits, Value, refuse
 from .zones import is_utc, to_local
 
 
@@ -22,6 +23,8 @@ def select_output(value: Value, column: str) -> str:
     """Return the expression to fetch. As a `timedelta`, an interval would lose its months."""
     if value.type == "interval":
         return f"CASE WHEN {column} IS NOT NULL THEN [_months({column}), day({column}), _microseconds({column})] END"
+    if value.type in NETWORKS:
+        return format_output(value.refer(column))
     if value.type == "timestamptz" and not is_utc():
         return f"CASE WHEN {column} IS NOT NULL THEN [{_limit_year(column)}, {_limit_year(to_local(column))}] END"
     return _limit_year(column) if value.type.startswith(("date", "timestamp")) else column
