@@ -14,18 +14,20 @@ from typing import Final, NamedTuple
 from discovery.cli.client import Client
 
 from . import pg_catalog
+from .copy_format import CopyFormat
 from .engine import Statement, parse_tree
 from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
+from .engine.zones import use_zone
 from .errors import SqlError, State
-from .results import Prepared, Result, Row
+from .results import CopyOutput, Cursors, Prepared, Result, Row
 from .statements import commands
 from .statements.channels import Channels
 from .statements.executor import Arguments, Executor
 from .statements.interruption import Interruption
 from .statements.keys import Conflict
 from .statements.lexer import split_statements
-from .statements.settings import Settings, is_transaction_mode, spell_name
+from .statements.settings import ONLY_CATALOG, Settings, is_transaction_mode, spell_name
 from .statements.transaction import Transaction
 from .statements.turns import Turns
 from .statements.writes import WRITES, Write
@@ -43,6 +45,16 @@ _MAX_SAVEPOINTS: Final = 1000
 class _Savepoint(NamedTuple):
     name: str
     restorers: Sequence[Callable[[], None]]
+
+
+class _Declare(NamedTuple):
+    name: str
+    query: Prepared
+
+
+class _Copy(NamedTuple):
+    query: Prepared
+    output: CopyOutput
 
 
 class Shared(NamedTuple):
@@ -83,6 +95,8 @@ class Session:
         self.on_deallocate: Callable[[str | None], None] = lambda _: None
         """Removes a prepared statement of the protocol, or all for None."""
         self.on_close_portals: Callable[[], None] = lambda: None
+        self.cursors: Cursors | None = None
+        """None without the protocol."""
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
@@ -118,7 +132,7 @@ class Session:
 
     def start(self, parameters: Mapping[str, str]) -> None:
         """Apply the parameters of a startup message."""
-        self._warnings += self._settings.start(parameters)
+        self._settings.start(parameters)
 
     def split(self, text: str) -> list[str]:
         return split_statements(text)
@@ -132,11 +146,11 @@ class Session:
             command = commands.parse_command(statements[0])
             self._require_usable(command)
             if command is not None:
-                return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
+                return self._prepare_command(command, parameter_types)
             if pg_catalog.is_type_lookup(statements[0]):
                 return pg_catalog.TYPE_LOOKUP
             with self._use_engine():
-                statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
+                statement = self._parse(statements[0])
                 if (kind := WRITES.get(type(statement.tree))) is not None:
                     write = kind(statement.tree, self._connect(), parameter_types)
                     return Prepared(write, write.parameter_types, write.columns)
@@ -198,6 +212,7 @@ class Session:
                 self._interruption.allow(self._settings.lowered_timeout_seconds),
                 call_at_checkpoints(self._interruption.check),
                 limit_depth(),
+                use_zone(self._settings.get("timezone")),
             ):
                 yield
         except BaseException:
@@ -231,6 +246,36 @@ class Session:
                 )
                 on_error.pop_all()
         return self._executor
+
+    def _parse(self, text: str) -> Statement:
+        statement = Statement(pg_catalog.rewrite(parse_tree(text)))
+        if self._settings.get("search_path") == ONLY_CATALOG:
+            pg_catalog.require_schemas(statement)
+        return statement
+
+    def _prepare_command(self, command: commands.Command, parameter_types: Sequence[SqlType | None]) -> Prepared:
+        types = [each or SqlType.TEXT for each in parameter_types]
+        if isinstance(command, commands.Fetch):
+            return Prepared(command, types, self._get_cursors().get_columns(command.name))
+        if not isinstance(command, commands.Declare | commands.Copy):
+            return Prepared(command, types, _describe_command(command))
+        with self._use_engine():
+            statement = self._parse(command.query)
+            if statement.target is not None:
+                raise SqlError(
+                    State.FEATURE_NOT_SUPPORTED, "a write inside COPY or a cursor is not supported", "Use RETURNING alone."
+                )
+            types, columns = self._connect().describe(statement, parameter_types)
+        query = Prepared(statement, types, columns)
+        if isinstance(command, commands.Declare):
+            return Prepared(_Declare(command.name, query), types, None)
+        output = CopyOutput(columns, CopyFormat(command.options, [each.name for each in columns]))
+        return Prepared(_Copy(query, output), types, None)
+
+    def _get_cursors(self) -> Cursors:
+        if self.cursors is None:
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, "cursors need a connection to the SQL port")
+        return self.cursors
 
     def _notify(self, channel: str, payload: str) -> None:
         self.notifications.append((channel, payload))
@@ -273,6 +318,20 @@ class Session:
         if statement is pg_catalog.TYPE_LOOKUP.statement:
             types = pg_catalog.look_up_types(parameters[0])
             return Result(f"SELECT {len(types)}", types)
+        match statement:
+            case _Copy(query, output):
+                rows = self._execute_once(query, parameters).rows
+                return Result(f"COPY {len(rows)}", rows, copy=output)
+            case _Declare(name, query):
+                if not self.is_in_block:
+                    raise SqlError(State.NO_ACTIVE_SQL_TRANSACTION, "DECLARE CURSOR can only be used in transaction blocks")
+                self._get_cursors().declare(name, query, lambda: self._execute_once(query, parameters))
+                return Result("DECLARE CURSOR")
+            case commands.Fetch(name, count):
+                if self._get_cursors().get_columns(name) != prepared.columns:
+                    message = f'cursor "{name}" has other columns than when this FETCH was prepared'
+                    raise SqlError(State.FEATURE_NOT_SUPPORTED, message, "Prepare it again.")
+                return self._get_cursors().fetch(name, count)
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True
@@ -332,6 +391,9 @@ class Session:
             case commands.Deallocate(name):
                 self.on_deallocate(name)
                 return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
+            case commands.Close(name):
+                self._get_cursors().close(name)
+                return Result("CLOSE CURSOR")
             case commands.CloseAll():
                 self.on_close_portals()
                 return Result("CLOSE CURSOR ALL")
@@ -383,7 +445,8 @@ class Session:
             if len(self._savepoints) >= _MAX_SAVEPOINTS:
                 raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"a transaction can have at most {_MAX_SAVEPOINTS} savepoints")
             restorers = (self._transaction.save(), self._settings.save(), self._channels.save())
-            self._savepoints.append(_Savepoint(command.name, restorers))
+            closers = () if self.cursors is None else (self.cursors.save(),)
+            self._savepoints.append(_Savepoint(command.name, restorers + closers))
             return
         positions = [position for position, savepoint in enumerate(self._savepoints) if savepoint.name == command.name]
         if not positions:

@@ -73,6 +73,14 @@ def _describe_attribute(table: str, number: int, column: Column) -> dict[str, ob
     }
 
 
+def _name_routine(described: Type, action: str) -> str:
+    """Return the name of a type's function for input or output. ADBC recognizes the types by these names."""
+    if described.element_oid:
+        return f"array_{action}"
+    has_separator = described.name.startswith(("date", "time", "interval", "json", "numeric"))
+    return f"{described.name}{'_' if has_separator else ''}{action}"
+
+
 def _describe_type(described: Type) -> dict[str, object]:
     return {
         "oid": int(described.oid),
@@ -85,7 +93,9 @@ def _describe_type(described: Type) -> dict[str, object]:
         "typdelim": ",",
         "typelem": int(described.element_oid),
         "typarray": described.array_oid,
-        "typinput": "array_in" if described.element_oid else f"{described.name}in",
+        "typinput": _name_routine(described, "in"),
+        "typreceive": _name_routine(described, "recv"),
+        "typsend": _name_routine(described, "send"),
         "typnotnull": False,
         "typtypmod": -1,
         **dict.fromkeys(("typrelid", "typbasetype", "typcollation"), 0),
@@ -151,6 +161,7 @@ RELATIONS: Final[Mapping[str, Relation]] = {
     ),
     # Tools name these empty tables in outer joins, which need columns.
     "pg_attrdef": _create([], oid=_INT4, adrelid=_INT4, adnum=_INT4, adbin=_TEXT),
+    "pg_collation": _create([], oid=_INT4, collname=_TEXT, collnamespace=_INT4),
     "pg_constraint": _create([], oid=_INT4, conname=_TEXT, contype=_TEXT, conrelid=_INT4, confrelid=_INT4),
     "pg_description": _create([], objoid=_INT4, classoid=_INT4, objsubid=_INT4, description=_TEXT),
     "pg_extension": _create([], oid=_INT4, extname=_TEXT, extnamespace=_INT4, extversion=_TEXT),
@@ -159,7 +170,7 @@ RELATIONS: Final[Mapping[str, Relation]] = {
 
 EMPTY_TABLES: Final = frozenset(
     {name for name, relation in RELATIONS.items() if not relation.rows}
-    | {"pg_auth_members", "pg_collation", "pg_enum", "pg_inherits", "pg_opclass", "pg_policy", "pg_proc", "pg_publication"}
+    | {"pg_auth_members", "pg_enum", "pg_inherits", "pg_opclass", "pg_policy", "pg_proc", "pg_publication"}
     | {"pg_sequence", "pg_statistic_ext", "pg_trigger", "pg_views"}
 )
 """Tables of objects that this database does not have."""

@@ -7,8 +7,12 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from ..engine.database import find_zone
+from ..engine.zones import UTC_NAME
 from ..errors import SqlError, State
 
+ONLY_CATALOG: Final = "pg_catalog"
+"""The only search path without the schema public."""
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
 # A regular expression cannot be interrupted and stops all threads, so these must take linear time for any text.
 _DURATION: Final = re.compile(r"\s*(\d{1,12}(?:\.\d*)?)\s*+(d|h|min|s|ms)?\s*")
@@ -57,8 +61,13 @@ def _convert_duration(text: str) -> str | None:
     return next(f"{duration_ms // size}{unit}" for unit, size in _UNIT_MS.items() if not duration_ms % size)
 
 
+def _convert_zone(text: str) -> str | None:
+    return UTC_NAME if re.fullmatch(_UTC, text, re.IGNORECASE) else find_zone(text)
+
+
 def _convert_search_path(text: str) -> str | None:
-    return text if "public" in (schema.strip(' "') for schema in text.split(",")) else None
+    # postgres_fdw sets the path pg_catalog, and names the schema of each table.
+    return text if text == ONLY_CATALOG or "public" in (schema.strip(' "') for schema in text.split(",")) else None
 
 
 _convert_boolean: Final = _choose({"on": _ON, "off": _OFF})
@@ -102,7 +111,7 @@ _SETTINGS: Final = {
         _Setting("session_authorization", "discovery", is_reported=True),
         _fix("standard_conforming_strings", "on", _ON, is_reported=True),
         _Setting("statement_timeout", "0", _convert_duration, _DURATION_HINT),
-        _fix("TimeZone", "UTC", _UTC, "Convert times with AT TIME ZONE.", is_reported=True),
+        _Setting("TimeZone", UTC_NAME, _convert_zone, "Use a name such as Europe/Berlin.", is_reported=True),
         _Setting("transaction_deferrable", "off", _convert_boolean),
         _Setting("transaction_isolation", "repeatable read", _convert_isolation, _ISOLATION_HINT),
         _Setting("transaction_read_only", "off", _convert_boolean),
@@ -136,22 +145,16 @@ class Settings:
         """Values that end with the transaction, even if it is committed."""
         self.rollback()
 
-    def start(self, parameters: Mapping[str, str]) -> list[str]:
-        """Take the defaults from a startup message, and return warnings. Raises `SqlError`."""
+    def start(self, parameters: Mapping[str, str]) -> None:
+        """Take the defaults from a startup message. Raises `SqlError`."""
         options = parameters.get("options", "").strip()
         if _OPTION.sub("", options):
             raise SqlError(State.SYNTAX_ERROR, "invalid command-line argument in options", "Write each as -c NAME=VALUE.")
         given = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
         given |= {name: value for name, value in parameters.items() if name not in _CONNECTION_FIELDS}
-        warnings = []
         for name, value in given.items():
-            # JDBC always sends the zone of its JVM, and could not connect otherwise.
-            if name.lower() == "timezone" and not re.fullmatch(_UTC, value, re.IGNORECASE):
-                warnings.append(f'time zone "{value}" is not supported: this session uses UTC')
-            else:
-                self._defaults[name.lower()] = self._convert(name.lower(), value)
+            self._defaults[name.lower()] = self._convert(name.lower(), value)
         self.rollback()
-        return warnings
 
     def get(self, name: str) -> str:
         return next(values[name] for values in (self._local, self._pending, self._committed, self._defaults) if name in values)
