@@ -214,6 +214,11 @@ def _compare(item: _Item, rows: list[Row], gaps: list[tuple[float, float]], deta
         previous, position = position, contents.index(content, position + 1)
         recorded.add(position)
         has_skipped = any(change.tick < item.restored for change in item.changes[previous + 1 : position])
+        if item.table == "kv" and row["Action"] != "found":
+            # Deletions look alike, so after a gap this row may be that of a later one.
+            author, change = row.get("Author", {}), item.changes[position]
+            is_right = (author.get("AccessorID"), author.get("Agent", "").lower()) == (change.accessor, change.agent.lower())
+            assert is_right or (content is None and len(gaps) > 1), f"{row} does not have the author of {change}"
         if item.table == "kv" and (row is not rows[0] or row["Action"] != "found"):
             assert row["AfterGap"] or not has_skipped, f"a rollback would skip a version before {row}; {details}"
     for position, change in enumerate(item.changes):

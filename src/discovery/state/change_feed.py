@@ -129,10 +129,6 @@ class ChangeFeed:
         """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
         """Times at which keys changed, each with the index of the first change."""
-        self.key_author: Author | None = None
-        """Author of the last change of a key."""
-        self._key_authors: deque[tuple[int, Author | None]] = deque(maxlen=CAPACITY)
-        """Authors of keys, each with the index from which all changes are theirs."""
         self._objects: deque[ObjectChange] = deque(maxlen=_MAX_OBJECT_CHANGES)
         self._objects_after = index
         self._transfers: dict[str, int] = {}
@@ -145,8 +141,7 @@ class ChangeFeed:
         self.versions.reset(index)
         self.health.clear()
         self._key_times.clear()
-        self.key_author, self._objects_after = None, index
-        self._key_authors.clear()
+        self._objects_after = index
         self._objects.clear()
         self._transfers.clear()
         self._complete_after = self._transitions_after = self.started_at = index
@@ -163,20 +158,6 @@ class ChangeFeed:
         # A deleted tree may have a million keys, and only the last ones remain.
         start = max(start, len(keys) - CAPACITY)
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
-
-    def set_key_author(self, index: int, author: Author | None) -> None:
-        """Name the author of the changes of keys from `index` on. Call it only if it differs from `key_author`."""
-        self.key_author = author
-        self._key_authors.append((index, author))
-
-    def list_key_authors(self, indexes: Sequence[int]) -> list[Author | None]:
-        """Return the author of the changes of keys at each index."""
-        if not indexes:
-            return []
-        first = max(bisect_right(self._key_authors, min(indexes), key=_get_first) - 1, 0)
-        # A search in a deque is slow.
-        marks = [(0, None), *reversed([*islice(reversed(self._key_authors), len(self._key_authors) - first)])]
-        return [marks[bisect_right(marks, index, key=_get_first) - 1][1] for index in indexes]
 
     def add_objects(self, index: int, journal: Sequence[tuple[Any, Any, Any]], author: Author | None) -> Steps[bool]:
         """Add the changes of named objects by the command at `index`, and return whether there are any."""
@@ -340,10 +321,6 @@ class ChangeFeed:
         """Return the time of a key's change, or an empty text."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
-
-
-def _get_first(mark: tuple[int, object]) -> int:
-    return mark[0]
 
 
 def changes_status(transition: Transition) -> bool:

@@ -294,7 +294,7 @@ class KVStore:
                 changes.journal.append((self, None, self.latest_index))
         changes.keys.append(key)
         changes.key_indexes.append(index)
-        changes.versions.append(KeyChange(index, key, old, new))
+        changes.versions.append(KeyChange(index, key, old, new, changes.author))
         self.latest_index = index
         self._prefixes.update(key, index)
 

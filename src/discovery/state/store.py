@@ -214,15 +214,13 @@ class StateStore:
             self.index += 1
             try:
                 if type(command) is c.KV:
-                    changes.index, changes.recording = self.index, False
+                    changes.index, changes.recording, changes.author = self.index, False, command.author
                     success = self._apply_kv(command)
-                    if command.author != feed.key_author and success:
-                        feed.set_key_author(self.index, command.author)
                     results.append(success if type(success) is bool else (yield from success))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 elif type(command) in self.schema.without_journal:
-                    changes.index, changes.recording = self.index, False
+                    changes.index, changes.recording, changes.author = self.index, False, None
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     results.append((yield from result) if type(result) is GeneratorType else result)
                     if self.tracked_results and (tracker := getattr(command, "tracker_id", 0)) in self.tracked_results:
@@ -232,7 +230,7 @@ class StateStore:
                 else:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
-                    changes.time = getattr(command, "time", "")
+                    changes.time, changes.author = getattr(command, "time", ""), getattr(command, "author", None)
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
                         result = yield from result
@@ -242,12 +240,9 @@ class StateStore:
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
                     self.catalog.finish_command()
-                    author = getattr(command, "author", None)
-                    if len(changes.keys) > keys_in_feed and author != feed.key_author:
-                        feed.set_key_author(changes.key_indexes[keys_in_feed], author)
-                    yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, author)
+                    yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, changes.author)
                     if type(command) not in _WITHOUT_OBJECTS and (
-                        yield from feed.add_objects(self.index, changes.journal, author)
+                        yield from feed.add_objects(self.index, changes.journal, changes.author)
                     ):
                         changes.topics.append(OBJECTS)
                     if len(changes.journal) > LONG_LIST:

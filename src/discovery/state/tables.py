@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from discovery.model.authors import Author
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import DirEntry
 
@@ -53,6 +54,7 @@ class KeyChange(Struct, frozen=True, gc=False):
     key: str
     old: DirEntry | None
     new: DirEntry | None
+    author: Author | None
     dropped_index: int = 0
 
 
@@ -60,8 +62,8 @@ class Changes:
     """Changes of the current command, to undo them, and of the current block, to fire the watches."""
 
     __slots__ = (
-        "_savepoint", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks", "time",
-        "topics", "transferred_trees", "versions",
+        "_savepoint", "author", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks",
+        "time", "topics", "transferred_trees", "versions",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -69,6 +71,7 @@ class Changes:
         """State index of the current command."""
         self.time = ""
         """Time of the current command, which the leader has chosen. Empty if it does not change checks."""
+        self.author: Author | None = None
         self.journal: list[tuple[Undoable, Any, Any]] = []
         """Changes of the current command: table, key, and previous row (None if there was none)."""
         self.recording = True

@@ -71,9 +71,9 @@ class RecordedCluster(StoreHarness):
             self._source.read_keys(r.KeyChangesRequest(min_query_index=old.index if old else 0, prefixes=["config/"]))
         )
         if keys.loss:
-            request = r.KeyValuesRequest(prefix="config/")
+            request = r.KeyValuesRequest(prefix="config/", state_index=keys.index)
             writer.compare_keys(request, self._run(self._source.list_keys(request)), self.now)
-        writer.add_keys(keys.rows, Progress(Position(keys.index, self.now), self.now), earlier=keys.earlier)
+        writer.add_keys(keys.rows, Progress(Position(keys.index, self.now), self.now))
 
     def read(self, table: str, identity: Identity = EVERYONE, **fields: Any) -> dict[str, Any]:
         """Return a page as `/v1/history/` does."""

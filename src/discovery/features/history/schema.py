@@ -134,6 +134,7 @@ class ObjectChange(Record, frozen=True):
     """Change of a configuration entry, of an intention from `source` to `name`, or of an object of ACLs."""
 
     time: str
+    sequence: int
     index: int
     action: str
     kind: str

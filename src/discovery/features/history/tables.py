@@ -40,7 +40,7 @@ _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), 
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
-CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, last_removed_id INTEGER);
+CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER);
 CREATE TABLE gaps (id INTEGER PRIMARY KEY AUTOINCREMENT, start_time INTEGER, end_time INTEGER, reason TEXT, tables TEXT);
 CREATE INDEX gaps_end ON gaps (end_time);
 """
@@ -49,14 +49,14 @@ CREATE TABLE {name} (
     id INTEGER PRIMARY KEY AUTOINCREMENT, time INTEGER, ended INTEGER, bytes INTEGER, state_index INTEGER, action TEXT, {columns},
     clock_offset INTEGER
 );
-INSERT INTO totals VALUES ('{name}', 0, 0, 0, 0);
+INSERT INTO totals VALUES ('{name}', 0, 0, 0);
 CREATE UNIQUE INDEX {name}_present ON {name} ({item}) WHERE ended = {forever};
 CREATE TRIGGER {name}_insert BEFORE INSERT ON {name} BEGIN
     UPDATE {name} SET ended = NEW.time WHERE {item} = NEW.{item} AND ended = {forever};
     UPDATE totals SET rows = rows + 1, bytes = bytes + NEW.bytes WHERE name = '{name}';
 END;
 CREATE TRIGGER {name}_delete AFTER DELETE ON {name} BEGIN
-    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes, last_removed_id = max(last_removed_id, OLD.id),
+    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes,
         complete_since = max(complete_since, CASE OLD.ended WHEN {forever} THEN OLD.time ELSE OLD.ended END)
         WHERE name = '{name}';
 END;

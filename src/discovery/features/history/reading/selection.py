@@ -162,7 +162,7 @@ class Selection:
 
 def find_start(connection: sqlite3.Connection, table: str) -> str:
     """Return the time from which no row of a table has been removed, or at which the recording began."""
-    times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES)
+    times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES if name != OBJECTS or name == table)
     removed = "SELECT complete_since FROM totals WHERE name = :table"
     start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
     parameters = {"table": table, "now": runtime.time_ns() // 1000}

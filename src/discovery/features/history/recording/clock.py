@@ -25,13 +25,17 @@ class RowClock:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         newest = "SELECT time + clock_offset, clock_offset FROM {} ORDER BY id DESC LIMIT 1"
-        checks, catalog, keys = (connection.execute(newest.format(table)).fetchone() or (0, 0) for table in r.TABLES)
-        self._offset: int = max(checks[1], catalog[1], keys[1])
-        self._last: dict[bool, int] = {False: max(checks[0], catalog[0]), True: keys[0]}
-        """Last sequence, by whether it is that of the keys."""
+        last = {table: connection.execute(newest.format(table)).fetchone() or (0, 0) for table in r.TABLES}
+        self._offset: int = max(offset for _, offset in last.values())
+        self._last: dict[str, int] = {
+            r.CATALOG: max(last[r.CHECKS][0], last[r.CATALOG][0]),
+            r.KV: last[r.KV][0],
+            r.OBJECTS: last[r.OBJECTS][0],
+        }
+        """Last sequence of each kind that the recorder reads separately."""
 
     def stamp(self, rows: Sequence[r.Row], now: int, *, is_one_change: bool = False) -> list[r.Row]:
-        """Return new rows, either of keys or of checks and catalog, with their times. They must be in the order of the changes.
+        """Return new rows of keys, of objects, or of checks and catalog with their times. They must be in order.
 
         Checks and registrations with the same index get the same time, so that no state between them appears to have existed.
         """
@@ -47,10 +51,10 @@ class RowClock:
             self._offset = newest + 1 - min(times)
             # A start in the future would make readers drop all rows until then.
             self._connection.execute("UPDATE totals SET complete_since = min(complete_since, ?)", [now])
-        is_key = isinstance(rows[0], r.KeyRow)
+        kind = {r.KeyRow: r.KV, r.ObjectRow: r.OBJECTS}.get(type(rows[0]), r.CATALOG)
         stamped: list[r.Row] = []
         for row, time in zip(rows, reversed(times), strict=True):
-            if is_key or not stamped or not (is_one_change or row.state_index == stamped[-1].state_index):
-                self._last[is_key] = max(self._last[is_key] + 1, time + self._offset, newest + 1 if time == now else 0)
-            stamped.append(replace(row, time=self._last[is_key] - self._offset, clock_offset=self._offset))
+            if kind != r.CATALOG or not stamped or not (is_one_change or row.state_index == stamped[-1].state_index):
+                self._last[kind] = max(self._last[kind] + 1, time + self._offset, newest + 1 if time == now else 0)
+            stamped.append(replace(row, time=self._last[kind] - self._offset, clock_offset=self._offset))
         return stamped

@@ -85,13 +85,13 @@ class Recorder:
         """Record until there is a new erasure. The next run executes it before it reads any change."""
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
         started = read_clock()
-        writer, catalog, keys = await self._store.run(self._open)
+        writer, catalog, keys = await self._store.run(partial(self._open, started))
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
         objects = await self._store.run(lambda _connection: writer.read_position(OBJECT_TABLES))
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
         await self._store.run(partial(self._erase, writer, writer.executed))
-        if not await self._store.run(lambda connection: connection.execute("SELECT 1 FROM kv LIMIT 1").fetchone()):
+        if has_no_keys := await self._store.run(lambda _connection: writer.has_no_keys()):
             self._store.may_show_keys.set()
         if catalog is not None or self._options.kv_prefixes:
             await followers.wait_until_current()
@@ -101,7 +101,7 @@ class Recorder:
             tasks = [
                 group.create_task(followers.follow_catalog(catalog)),
                 # After a change of the prefixes, the file may have the latest versions already.
-                group.create_task(followers.follow_keys(keys, parts, FOREVER if catalog else started)),
+                group.create_task(followers.follow_keys(keys, parts, started if has_no_keys else FOREVER)),
                 group.create_task(followers.follow_objects(objects)),
                 group.create_task(self._write(writer)),
                 group.create_task(followers.confirm_periodically()),
@@ -158,12 +158,12 @@ class Recorder:
         overwrite_removed(self._store, connection)
         writer.limits.shrink_file()
 
-    def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
+    def _open(self, now: int, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
         writer = Writer(connection, self._options)
         if catalog := writer.read_position(CATALOG_TABLES):
             self._recorded_until = catalog.time
         # This comes before the check of the disk, so that lower limits free space.
-        writer.start(read_clock())
+        writer.start(now)
         self._check_disk()
         return writer, catalog, writer.read_position(KEY_TABLES)
 

@@ -126,10 +126,6 @@ class ChangeSource:
         rows = [_describe_object(change) async for batch in in_batches(changes or ()) for change in batch]
         return r.ObjectChanges(index=index, rows=rows)
 
-    def _add_authors(self, reply: r.KeyChanges) -> r.KeyChanges:
-        authors = self._store.feed.list_key_authors([row.state_index for row in reply.rows])
-        return replace(reply, rows=[row.with_author(author) for row, author in zip(reply.rows, authors, strict=True)])
-
     async def _read_state(self) -> r.CatalogRows:
         """Return all items as they are at the call. Rows never change, so copies of the tables suffice."""
         tables = self._store.catalog
@@ -149,7 +145,7 @@ class ChangeSource:
             reply = self._read_versions(request)
             is_due = runtime.monotonic() >= deadline or (has_waited and store.kv.latest_index > after)
             if reply.rows or reply.loss or reply.has_more or is_due:
-                return self._add_authors(replace(reply, excluded=excluded))
+                return replace(reply, excluded=excluded)
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
             has_waited = True
 
@@ -328,6 +324,7 @@ def _describe_versions(changes: Iterable[KeyChange], changed_at: int) -> Iterato
             row = r.KeyRow(time=changed_at, state_index=change.index, action=r.DELETED, key=key)
         else:
             continue
+        row = row.with_author(change.author)
         yield replace(row, previous_index=change.dropped_index) if change.dropped_index else row
 
 

@@ -81,10 +81,16 @@ class Writer:
         """Return how far the keys of other Raft groups than the main one have been recorded, by their prefix."""
         return _read_meta(self._connection, _PART_POSITIONS, dict[str, Position]) or {}
 
+    def has_no_keys(self) -> bool:
+        return self._connection.execute("SELECT 1 FROM kv LIMIT 1").fetchone() is None
+
     def start(self, now: int) -> None:
         """Apply the options, which may differ from those of the last run."""
         with self._transaction():
             self._apply_prefixes(now)
+            if self.has_no_keys() and self.read_position(KEY_TABLES) is None:
+                # A new history reads the earlier changes of the catalog, but not those of keys.
+                self._connection.execute("UPDATE totals SET complete_since = ? WHERE name = ?", [now - now % r.SECOND, r.KV])
         self.expire(now)
 
     def expire(self, now: int) -> None:
@@ -155,7 +161,7 @@ class Writer:
 
     def add_objects(self, rows: Sequence[r.ObjectRow], progress: Progress) -> None:
         with self._transaction():
-            self._add_rows(r.OBJECTS, rows, progress.now)
+            self._insert(self._clock.stamp(rows, progress.now))
             self._advance(OBJECT_TABLES, replace(progress, gap=None))
             # A missing permission extends one gap, and must not fill the log.
             if progress.gap is not None and self._store_gap(progress.gap):
@@ -222,7 +228,7 @@ class Writer:
                 deleted.append(_describe_deletion(known, index))
             elif _summarize(row) == _summarize(known):
                 del found[known.item]
-            elif not isinstance(row, r.KeyRow) and row.service != known.service:
+            elif isinstance(row, r.CheckRow | r.CatalogRow) and row.service != known.service:
                 # A token that may read only the former service must see the end.
                 deleted.append(_describe_deletion(known, index))
             elif isinstance(row, r.CheckRow):
