@@ -154,6 +154,11 @@ def test_unknown_system_object_gives_an_error(sql_agent: SqlAgent, statement: st
     assert raised.value.sqlstate == state
 
 
+def test_types_have_the_functions_by_which_adbc_recognizes_them(sql_agent: SqlAgent, reference: str) -> None:
+    statement = "SELECT typname, typinput::text, typreceive::text, typsend::text FROM pg_type WHERE typreceive != 0"
+    assert set() < set(query(sql_agent.conninfo(), statement)[1]) < set(query(reference, statement)[1])
+
+
 def test_prepared_statement_sees_the_current_setting(sql_agent: SqlAgent) -> None:
     with sql_agent.connect() as connection:
         for name in ("first", "{0}'"):

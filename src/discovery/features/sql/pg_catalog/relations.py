@@ -77,7 +77,7 @@ def _name_routine(described: Type, action: str) -> str:
     """Return the name of a type's function for input or output. ADBC recognizes the types by these names."""
     if described.element_oid:
         return f"array_{action}"
-    has_separator = described.name.startswith(("date", "time", "interval", "json", "numeric"))
+    has_separator = described.name.startswith(("date", "time", "interval", "json", "numeric", "inet", "cidr"))
     return f"{described.name}{'_' if has_separator else ''}{action}"
 
 
