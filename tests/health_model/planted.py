@@ -21,10 +21,13 @@ from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
+from discovery.state.key_versions import KeyVersions
+from discovery.state.tables import KeyChange
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
 _ADD_SERVICE: Final = services.LocalState.add_service
+_ITERATE_VERSIONS: Final = KeyVersions.iterate_after
 _STORE_POLICIES: Final = AclReplicator._store_policies
 _STORE_TOKENS: Final = AclReplicator._store_tokens
 
@@ -37,6 +40,11 @@ def _trust_empty_log(raft: Raft, *arguments: Any, **keywords: Any) -> None:
 def _replace_maintenance(*arguments: Any, **keywords: Any) -> None:
     with mock.patch.object(services, "SERVICE_MAINTENANCE_PREFIX", "no such prefix"):
         _ADD_SERVICE(*arguments, **keywords)
+
+
+def _list_last_versions(versions: KeyVersions, index: int, prefixes: tuple[str, ...]) -> Iterator[KeyChange]:
+    last = {change.key: change for change in _ITERATE_VERSIONS(versions, index, prefixes)}
+    return iter(sorted(last.values(), key=lambda change: change.index))
 
 
 async def _agree(*arguments: object) -> bool:
@@ -77,6 +85,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _agree},
+    "history-skips-versions": {(KeyVersions, "iterate_after"): _list_last_versions},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
 }
 """Replacements by owner and attribute, for each name."""

@@ -1,7 +1,7 @@
 """Histories of a server and a client agent. Each version of a key and each transition of a check is there in order, or in a gap.
 
 The order of changes is known because each item has one writer at a time. An item is left alone once its state is uncertain: after
-a request without a response, and after a restore.
+a request without a response, a restore or an erasure.
 """
 
 import asyncio
@@ -51,6 +51,8 @@ class _Item:
     changes: list[_Change] = field(default_factory=list)
     writer: asyncio.Task[None] | None = None
     is_certain: bool = True
+    is_erased: bool | None = False
+    """None: the request has had no response."""
     restored: float = math.inf
     """`tick` before the first restore."""
 
@@ -109,8 +111,22 @@ class Recorders(Part):
     def flap_check(self, rng: random.Random) -> None:
         self._begin(rng, "checks", f"flapping{self.fleet.tick()}")
 
+    @operation(1)
+    def erase_versions(self, rng: random.Random) -> bool:
+        if not (idle := self._list_idle("kv")):
+            return False
+        item, machine = rng.choice(idle), self.fleet.pick(rng)
+        response = self.fleet.request(machine, "PUT", f"/v1/history/erasure?key={item.name}")
+        self.fleet.note(f"erasure of {item.name} on {machine}: {response}")
+        assert response.status == 200 or self.fleet.has_had_outage, f"erasure on {machine}: {response}"
+        item.is_certain, item.is_erased = False, response.status == 200 or None
+        return True
+
+    def _list_idle(self, table: str) -> list[_Item]:
+        return [each for each in self._items if each.table == table and each.is_certain and each.writer and each.writer.done()]
+
     def _begin(self, rng: random.Random, table: str, new_name: str) -> None:
-        idle = [each for each in self._items if each.table == table and each.is_certain and each.writer and each.writer.done()]
+        idle = self._list_idle(table)
         if not idle or rng.random() < 0.2:
             self._items.append(_Item(table, new_name))
             idle = self._items[-1:]
@@ -169,6 +185,9 @@ class Recorders(Part):
         entries = fleet.request(server, "GET", "/v1/kv/?recurse&consistent").json() or ()
         keys = {entry["Key"]: entry["Value"] for entry in entries if "/" in entry["Key"]}
         checks = {_identify(check): check["Status"] for check in fleet.call(server, "GET", "/v1/health/state/any?consistent")}
+        for item in [each for each in self._items if each.is_erased]:
+            pending = fleet.call(server, "GET", f"/v1/history/erasure?key={item.name}")["Pending"]
+            assert set(pending) <= {each.name for each in fleet.retired}, f"{pending} have not erased {item.name}"
         for recorder, (table, column, state) in itertools.product(
             self._list_recorders(), [("kv", "Value", keys), ("checks", "Status", checks)]
         ):
@@ -192,7 +211,12 @@ class Recorders(Part):
                 missed = [(_parse_time(gap["StartTime"]), _parse_time(gap["EndTime"])) for gap in gaps if table in gap["Tables"]]
                 for item in [each for each in self._items if each.table == table]:
                     own = [row for row in rows if row.get("Key", row.get("CheckID")) == item.name]
-                    _compare(item, own, [(0, start), *missed], f"{recorder} has {own} and the gaps {gaps} for {item}")
+                    details = f"{recorder} has {own} and the gaps {gaps} for {item}"
+                    if item.is_erased:
+                        assert all(row["Action"] in ("found", "deleted") for row in own), f"erased versions remain: {details}"
+                        assert len(own) <= 1 or item.restored < math.inf, f"erased versions remain: {details}"
+                    elif item.is_erased is False:
+                        _compare(item, own, [(0, start), *missed], details)
         self._healthy_at = self._read_clock()
 
 
