@@ -99,7 +99,6 @@ def test_history_tab_and_versions_name_the_author(tab: Tab, past: Past) -> None:
         tab.page.get_by_label("Kinds of changes").get_by_role("link", name=label).click()
         expect(tab.page.locator(".row.plain").filter(has_text=name).first).to_contain_text("through server-1")
     tab.check_accessibility()
-    tab.page.screenshot(path="/tmp/w/who-shot.png")
     tab.open(agent, "dc1/kv/infra/authored/edit")
     tab.page.locator(".version").click()
     tab.expect_text("Changed through server-1.")
