@@ -164,7 +164,9 @@ def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
         present = f"ended = {FOREVER} AND action = 'found'"
         wait_for(agent, f"old_status, status FROM checks WHERE node = 'db' AND {present}", [("critical", "passing")])
         wait_for(agent, f"value FROM kv WHERE {present}", [(b"saved",)])
-        assert set(select(agent, "reason, tables FROM gaps")) == {("snapshot", tables) for tables in ("checks catalog", "kv", "objects")}
+        assert set(select(agent, "reason, tables FROM gaps")) == {
+            ("snapshot", tables) for tables in ("checks catalog", "kv", "objects")
+        }
 
 
 @pytest.mark.processes("disks")

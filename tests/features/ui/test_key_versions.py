@@ -95,7 +95,11 @@ def test_history_tab_and_versions_name_the_author(tab: Tab, past: Past) -> None:
     for enable in ("true", "false"):
         agent.http("PUT", f"/v1/agent/maintenance?enable={enable}")
     tab.open(agent, "dc1/overview/history")
-    for label, name in (("Configuration and ACLs", "service-defaults authored"), ("Keys", "infra/authored"), ("Maintenance", "ended")):
+    for label, name in (
+        ("Configuration and ACLs", "service-defaults authored"),
+        ("Keys", "infra/authored"),
+        ("Maintenance", "ended"),
+    ):
         tab.page.get_by_label("Kinds of changes").get_by_role("link", name=label).click()
         expect(tab.page.locator(".row.plain").filter(has_text=name).first).to_contain_text("through server-1")
     tab.check_accessibility()

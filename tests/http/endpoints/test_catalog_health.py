@@ -83,7 +83,9 @@ async def test_catalog_writes_prefer_datacenter_of_the_body(api: ApiHarness, ver
 async def test_deregister_ignores_address(api: ApiHarness) -> None:
     body = {"Node": "n", "ServiceID": "w", "CheckID": "c", "Address": "unused"}
     assert (await api.put("/v1/catalog/deregister", body)).text == "true"
-    assert api.delegate.last_request == DeregisterRequest(datacenter="dc1", received_by="node1.dc1", node="n", service_id="w", check_id="c")
+    assert api.delegate.last_request == DeregisterRequest(
+        datacenter="dc1", received_by="node1.dc1", node="n", service_id="w", check_id="c"
+    )
 
 
 @pytest.mark.parametrize("target", ["/v1/catalog/register", "/v1/catalog/deregister"])
