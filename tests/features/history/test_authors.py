@@ -198,6 +198,16 @@ def test_without_acls_only_the_agent_is_known(tmp_path: Path) -> None:
         expect([agent], "kv?key=k/a", (), [(("", "", "solo"),)])
 
 
+def test_all_changes_are_shown_without_blocked_objects(tmp_path: Path) -> None:
+    blocked = '-hcl=http_config { block_endpoints = ["/v1/acl"] }'
+    with run_agent(tmp_path, "solo", "-server", "-bootstrap", HISTORY, blocked) as agent:
+        wait_for_recorders([agent])
+        assert agent.status_of("GET", "/v1/history/objects")[0] == 403
+        shown = run_in_process("history", "all", address=f"{agent.address}:{HTTP_PORT}")
+        assert "key k/probe" in shown.out
+        assert "the agent blocks /v1/history/objects" in shown.err
+
+
 def test_other_datacenter_is_named_and_copies_have_no_author(tmp_path: Path) -> None:
     with run_datacenters(*create_servers(tmp_path, REPLICATED_ACL, HISTORY)) as (primary, secondary):
         wait_for_recorders([primary])

@@ -40,7 +40,8 @@ _FILTERS: Final = {
     schema.GAPS: (),
     schema.HEALTH: ("service", "service-id", "node"),
 }
-_OBJECT_READS: Final = ("/v1/acl/", "/v1/config/", "/v1/connect/intentions")
+_ACL_LISTS: Final = ("tokens", "policies", "roles", "auth-methods", "binding-rules")
+_OBJECT_READS: Final = (*(f"/v1/acl/{name}" for name in _ACL_LISTS), "/v1/config/", "/v1/connect/intentions")
 _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
 
 
