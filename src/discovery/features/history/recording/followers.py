@@ -174,6 +174,8 @@ class Followers:
             reason = (position and position.loss) or reason
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
             reached = progress.position
+            if position is None and start_time != FOREVER:
+                await self._submit(partial(self._writer.begin_keys, progress.now), 0)
             # The writer takes its rows for the state at its position. After a loss, that holds only once all keys are compared.
             position = position and replace(position, loss=reason) if reply.loss else reached
             if position:

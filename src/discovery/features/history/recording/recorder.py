@@ -85,7 +85,7 @@ class Recorder:
         """Record until there is a new erasure. The next run executes it before it reads any change."""
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
         started = read_clock()
-        writer, catalog, keys = await self._store.run(partial(self._open, started))
+        writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
         objects = await self._store.run(lambda _connection: writer.read_position(OBJECT_TABLES))
@@ -158,12 +158,12 @@ class Recorder:
         overwrite_removed(self._store, connection)
         writer.limits.shrink_file()
 
-    def _open(self, now: int, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
+    def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
         writer = Writer(connection, self._options)
         if catalog := writer.read_position(CATALOG_TABLES):
             self._recorded_until = catalog.time
         # This comes before the check of the disk, so that lower limits free space.
-        writer.start(now)
+        writer.start(read_clock())
         self._check_disk()
         return writer, catalog, writer.read_position(KEY_TABLES)
 

@@ -88,9 +88,6 @@ class Writer:
         """Apply the options, which may differ from those of the last run."""
         with self._transaction():
             self._apply_prefixes(now)
-            if self.has_no_keys() and self.read_position(KEY_TABLES) is None:
-                # A new history reads the earlier changes of the catalog, but not those of keys.
-                self._connection.execute("UPDATE totals SET complete_since = ? WHERE name = ?", [now - now % r.SECOND, r.KV])
         self.expire(now)
 
     def expire(self, now: int) -> None:
@@ -168,6 +165,10 @@ class Writer:
                 self.new_gaps.append(progress.gap)
 
     # --- Keys ---
+
+    def begin_keys(self, now: int) -> None:
+        """Note the first reply with keys. A new history has the earlier changes of the catalog, but may lack those of keys."""
+        self._connection.execute("UPDATE totals SET complete_since = max(complete_since, ?) WHERE name = ?", [now, r.KV])
 
     def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
         """Add the rows that are new versions, and a gap if the version before one of them is missing.
