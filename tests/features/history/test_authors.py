@@ -167,6 +167,10 @@ def test_objects_have_rows_without_content(cluster: Cluster) -> None:
     expect(recorders, "objects?name=db", fields, [(*row, by_ann) for row in (*entries, *intentions, *acl)])
     assert read(client, "objects?name=db", *fields, token=NO_ACL_READ) == [(*row, None) for row in (*entries, *intentions)]
 
+    for name in ("cache", "Cache"):
+        ann.send(client, "PUT", "config", {"Kind": "service-defaults", "Name": name})
+    expect(recorders, "objects?name=CACHE", ("Name",), [("cache", by_ann), ("Cache", by_ann)])
+
     token = ann.send(client, "PUT", "acl/token", {})
     expect(recorders, f"objects?kind=token&name={token['AccessorID']}", ("Action",), [("created", by_ann)])
     assert token["SecretID"] not in json.dumps(send(client, "GET", "history/objects"))

@@ -28,7 +28,7 @@ _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
 _AUTHOR: Final = "author_accessor TEXT, author_description TEXT, author_agent TEXT"
 _COLUMNS: Final = {
-    OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT",
+    OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
     CATALOG: f"{_NAMES}, kind TEXT",
     # Flags have 64 bits without a sign, which no number of SQLite holds.
@@ -36,7 +36,7 @@ _COLUMNS: Final = {
 }
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
 """SQLite adds `id` to each index."""
-_INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name",)}
+_INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name_key",)}
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
@@ -127,7 +127,7 @@ def _to_columns(row: Row) -> dict[str, object]:
     if isinstance(row, KeyRow):
         columns.update(flags=str(row.flags))
     elif isinstance(row, ObjectRow):
-        columns.update(item=row.item, ended=row.time)
+        columns.update(item=row.item, ended=row.time, name_key=fold(row.name))
     else:
         columns.update(item=row.item, node_key=fold(row.node), service_key=fold(row.service), service_id_key=fold(row.service_id))
     return columns

@@ -99,7 +99,7 @@ class Selection:
             "key": request.key,
             "prefix": request.prefix.encode(),
             "kind": request.kind,
-            "name": request.name,
+            "name": fold(request.name),
             "omits_values": request.omits_values,
             "gap_start": open_gap and open_gap.start_time,
             "gap_end": open_gap and max(open_gap.end_time, runtime.time_ns() // 1000),
@@ -178,7 +178,7 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
         by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
         return conditions + [condition for condition, value in by_key.items() if value]
     if request.table == OBJECTS:
-        by_object = {"kind = :kind": request.kind, "name = :name": request.name}
+        by_object = {"kind = :kind": request.kind, "name_key = :name": request.name}
         return conditions + [condition for condition, value in by_object.items() if value]
     if request.only_maintenance and request.table == CHECKS:
         conditions.append(f"(check_id = '{NODE_MAINTENANCE}' OR check_id GLOB '{SERVICE_MAINTENANCE_PREFIX}*')")
