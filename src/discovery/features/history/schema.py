@@ -14,7 +14,8 @@ HEALTH: Final = "health"
 """Name of a table that is computed from checks and catalog, and has a single page."""
 REGISTERED: Final = "registered"
 CHECK_STATE: Final = """CASE WHEN status != 'passing' AND action != 'deleted' THEN
-    CASE WHEN check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*' THEN 'maintenance' ELSE status END
+    CASE WHEN check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*' THEN 'maintenance'
+    WHEN status = 'critical' THEN status ELSE 'warning' END
 END"""
 """SQL for the problem that a row of a check gives its instance or node, or NULL. Both SQLite and the SQL port evaluate it."""
 MAX_ROWS: Final = 10_000

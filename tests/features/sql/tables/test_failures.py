@@ -289,3 +289,14 @@ def test_million_transitions_fit_into_the_default_memory(nodes: int, instances: 
     steps = run(connection, panel.replace(f"{ago(0):%Y-%m-%dT%H:%M:%S}", "1970-01-12T00:00:00"))
     assert [count for _, count in steps] == [nodes * instances] * 6 * 48
     database.close()
+
+
+def test_unknown_status_is_a_warning() -> None:
+    """The catalog accepts any text. Lookups treat it like a warning."""
+    with run_cluster() as cluster:
+        for second, status in enumerate(("critical", "unknown", "passing")):
+            cluster.set_time(at(10 * second))
+            cluster.register("n1", service=service("web"), check=check("tcp", status, service_id="web"))
+            cluster.record()
+        rows = Tables(cluster).query("SELECT status, next_status FROM failure_history ORDER BY sequence")
+        assert rows == [("critical", "warning"), ("warning", "passing")]

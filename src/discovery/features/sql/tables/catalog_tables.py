@@ -56,7 +56,7 @@ _DERIVE_INSTANCES: Final = """
     health AS (
         SELECT node_key, item_key,
             min(coalesce(status_since, '-infinity')) FILTER (status = 'critical') AS critical,
-            min(coalesce(status_since, '-infinity')) FILTER (status = 'warning') AS warning,
+            min(coalesce(status_since, '-infinity')) FILTER (status NOT IN ('passing', 'critical')) AS warning,
             max(status_since) FILTER (status = 'passing') AS passing
         FROM relevant GROUP BY node_key, item_key
     )
