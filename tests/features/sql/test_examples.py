@@ -189,7 +189,7 @@ def test_panel_lists_checks_that_change_often(connection: Connection) -> None:
 
 def test_panel_lists_gaps_that_reach_into_the_period(connection: Connection) -> None:
     """Those of a busy key must not displace the others."""
-    expected = [(ago(190), ago(175), "restart"), *[(ago(20), ago(19), "overwritten")] * 99]
+    expected = [(ago(190), ago(175), "restart", ANY), *[(ago(20), ago(19), "overwritten", ANY)] * 99]
     assert run_panel(connection, "Gaps in the history") == expected
 
 

@@ -107,7 +107,7 @@ def test_changes_of_checks_include_that_by_the_restore(tables: Tables) -> None:
 
 
 def test_restore_is_the_only_gap(tables: Tables) -> None:
-    assert show(tables, "Gaps in the history") == [(ago(51), ago(50), "snapshot")]
+    assert show(tables, "Gaps in the history") == [(ago(51), ago(50), "snapshot", "checks, catalog, kv, objects")]
 
 
 def test_recent_changes_are_in_the_order_of_the_incident(tables: Tables) -> None:

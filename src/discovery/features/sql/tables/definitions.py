@@ -247,7 +247,13 @@ TABLES: Final[Mapping[str, Table]] = {
         list_columns(start_time=_TIME, end_time=_TIME, sequence=_INT8, node=_TEXT, service=_TEXT, service_id=_TEXT)
         + list_columns(status=_TEXT, next_status=_TEXT, has_gap=SqlType.BOOL)
     ),
-    "history_gaps": _define(read_gaps, start_time=_time("StartTime"), end_time=_time("EndTime"), reason=_text("Reason")),
+    "history_gaps": _define(
+        read_gaps,
+        start_time=_time("StartTime"),
+        end_time=_time("EndTime"),
+        reason=_text("Reason"),
+        tables=_text_or_null("Tables", _TEXTS),
+    ),
     STATUS_TABLE: Table(list_columns(index=_INT8, age_seconds=SqlType.FLOAT8, connected=SqlType.BOOL)),
 }
 
