@@ -15,7 +15,7 @@ from discovery.config.options import History, Options
 from discovery.features.history import records as r
 from discovery.features.history.reading.reader import HistoryReader
 from discovery.features.history.recording.source import ChangeSource
-from discovery.features.history.recording.writer import CATALOG_TABLES, KEY_TABLES, Position, Progress, Writer
+from discovery.features.history.recording.writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Progress, Writer
 from discovery.features.history.schema import HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.features.sql import pg_catalog
@@ -23,6 +23,7 @@ from discovery.features.sql.engine import Statement, parse_tree
 from discovery.features.sql.tables import Instance
 from discovery.features.sql.tables.definitions import CATALOG_TABLES as LIVE_TABLES
 from discovery.model import commands as c
+from discovery.model.requests import QueryOptions
 from tests.state.store_helpers import StoreHarness, encode_snapshot
 
 RETENTION_SECONDS = 86_400
@@ -58,7 +59,7 @@ class RecordedCluster(StoreHarness):
         assert self.apply(c.RestoreChunk("restore", self._backup, last=True)) is None
 
     def record(self) -> None:
-        """Record the catalog and then the keys. After a loss, the gap begins at the previous call."""
+        """Record the catalog, the objects and then the keys. After a loss, the gap begins at the previous call."""
         writer = self.writer
         old = writer.read_position(CATALOG_TABLES)
         catalog = self._run(self._source.read_catalog(r.CatalogChangesRequest(min_query_index=old.index if old else 0)))
@@ -66,6 +67,9 @@ class RecordedCluster(StoreHarness):
         if old and catalog.loss:
             gap = r.Gap(start_time=min(old.time, self.now), end_time=self.now, reason=r.Reason(catalog.loss), tables=r.TABLES)
         writer.add_catalog(catalog, Progress(Position(catalog.index, self.now), self.now, gap), old)
+        old = writer.read_position(OBJECT_TABLES)
+        objects = self._run(self._source.read_objects(QueryOptions(min_query_index=old.index if old else 0)))
+        writer.add_objects(objects.rows, Progress(Position(objects.index, self.now), self.now))
         old = writer.read_position(KEY_TABLES)
         keys = self._run(
             self._source.read_keys(r.KeyChangesRequest(min_query_index=old.index if old else 0, prefixes=["config/"]))

@@ -91,6 +91,7 @@ DATA: Mapping[str, tuple[str, Sequence[Sequence[object]]]] = {
             (3, ago(66), "config/db", "modified", "pool=1"),
         ],
     ),
+    "object_history": ("time", []),
     "history_gaps": (
         "start_time end_time reason",
         [(ago(900), ago(890), "old"), (ago(190), ago(175), "restart"), *[(ago(20), ago(19), "overwritten")] * 100],
@@ -196,7 +197,8 @@ def test_panel_lists_gaps_that_reach_into_the_period(connection: Connection) -> 
 def test_panel_lists_recent_changes(connection: Connection) -> None:
     subjects = [row[4] for row in run_panel(connection, "Recent changes")]
     assert subjects == ["serfHealth", "http", "http", "config/db", "web", "http", "http", "config/web", "tcp"]
-    assert run_panel(connection, "Recent changes", "'api'") == [(ago(170), "check", "app2", "api", "tcp", "new to passing", None)]
+    expected = (ago(170), "check", "app2", "api", "tcp", "new to passing", None, None)
+    assert run_panel(connection, "Recent changes", "'api'") == [expected]
 
 
 def test_variable_lists_services(connection: Connection) -> None:

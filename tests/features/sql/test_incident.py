@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from tests.state.store_helpers import check, serf, service
+from discovery.model.authors import Author
+from tests.state.store_helpers import check, intention, serf, service
 
 from .recorded_cluster import RecordedCluster, Tables, run_cluster
 from .test_examples import PAGE, SERVICE_VARIABLE, ago, expand_panel, lasting
@@ -53,6 +55,8 @@ def play_incident(cluster: RecordedCluster) -> Iterator[int]:
     cluster.register("db1", check=check("_node_maintenance", "critical"))
     yield 22
     cluster.deregister("db1", check="_node_maintenance")
+    yield 21
+    cluster.apply(replace(intention(1, "web", "db"), author=Author("a1", "deploy", "n1")))
     yield 20
     cluster.register("old1", check=serf("critical"))
     yield 19
@@ -113,9 +117,10 @@ def test_restore_is_the_only_gap(tables: Tables) -> None:
 def test_recent_changes_are_in_the_order_of_the_incident(tables: Tables) -> None:
     rows = show(tables, "Recent changes")
     # The restore brings back three nodes with an instance and a check, removes two with a third instance, and changes two rows.
-    by_minute = {19: 1, 20: 1, 22: 1, 25: 1, 50: 9 + 7 + 2, 70: 1, 75: 1, 80: 1, 95: 1, 100: 1, 105: 1, 106: 2, 107: 3}
+    by_minute = {19: 1, 20: 1, 21: 1, 22: 1, 25: 1, 50: 9 + 7 + 2, 70: 1, 75: 1, 80: 1, 95: 1, 100: 1, 105: 1, 106: 2, 107: 3}
     by_minute |= {110: 3, 111: 3, 112: 3, 128: 1, 129: 1, 130: 1, 140: 1}
     assert [row[0].replace(microsecond=0) for row in rows] == [ago(minutes) for minutes, n in by_minute.items() for _ in range(n)]
+    assert rows[2][1:] == ("intention", None, None, "web => db", "created", None, "deploy")
     assert [row[5] for row in show(tables, "Recent changes", "'db'")] == ["critical to passing", "passing to critical"] * 2
 
 
@@ -136,5 +141,6 @@ def test_guide_counts_failures_of_nodes_for_their_services(tables: Tables) -> No
     assert tables.query(PAGE["What changed just before the last failure of a service?"]) == [
         (lasting(5), "db1/_node_maintenance", "critical"),
         (lasting(2), "db1/_node_maintenance", "deleted"),
+        (lasting(1), "intention web => db", "created"),
         (lasting(0), "old1/serfHealth", "critical"),
     ]
