@@ -166,7 +166,7 @@ def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path
     with running(Cluster(tmp_path, 1, clients=1, flags=[ACL])) as cluster:
         (server,), (client,) = cluster.servers, cluster.clients
         rules = " ".join(f'{name} {{ policy = "read" }}' for name in ('node_prefix ""', 'service_prefix ""', 'key_prefix "c"'))
-        server.http("PUT", "/v1/acl/policy", {"Name": "narrow", "Rules": rules})
+        server.http("PUT", "/v1/acl/policy", {"Name": "narrow", "Rules": f'{rules} operator = "read"'})
         token = server.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "narrow"}]})["SecretID"]
         narrow = f'-hcl=history {{ retention = "1d" kv_prefixes = ["c"] }} acl {{ tokens {{ history = "{token}" }} }}'
         flags = client.flags

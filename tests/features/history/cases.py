@@ -7,15 +7,20 @@ from discovery.features.history import schema as s
 from discovery.model.requests import QueryOptions
 from tests.features.cases import Case, FixedLog
 
+_RECORDS_KEYS: Final = ("operator:read", "key:read:k/*")
 ACCESS_CASES: Final = (
-    Case(history.HISTORY_CATALOG_CHANGES, history.CatalogChangesRequest(max_query_time=1), ("node:read:*", "service:read:*")),
+    Case(
+        history.HISTORY_CATALOG_CHANGES,
+        history.CatalogChangesRequest(max_query_time=1),
+        ("operator:read", "node:read:*", "service:read:*"),
+    ),
     Case(history.HISTORY_OBJECT_CHANGES, QueryOptions(max_query_time=1), ("acl:read", "service:read:*", "operator:read"), "rows"),
-    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), ("key:read:k/*",)),
-    Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), ("key:read:k/*",)),
+    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), _RECORDS_KEYS),
+    Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), _RECORDS_KEYS),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1"), ("operator:write", "key:write:k/1")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/", is_prefix=True), ("operator:write", "key:write:k/*")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
-    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)), ("key:read:k/*",)),
+    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)), _RECORDS_KEYS),
 )
 COMMAND_TAGS: Final = (("ErasureChange", 140),)
 

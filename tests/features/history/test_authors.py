@@ -78,7 +78,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     created.clients[1].flags += (f'-hcl=acl {{ tokens {{ history = "{NO_ACL_READ}" }} }}',)
     with running(created):
         first = created.servers[0]
-        send(first, "PUT", "acl/policy", {"Name": "read", "Rules": READ_ALL})
+        send(first, "PUT", "acl/policy", {"Name": "read", "Rules": f'{READ_ALL} operator = "read"'})
         send(first, "PUT", "acl/token", {"SecretID": NO_ACL_READ, "Policies": [{"Name": "read"}]})
         wait_for_recorders(created.agents[:-1])
         yield created

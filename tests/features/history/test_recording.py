@@ -107,12 +107,13 @@ def test_command_with_more_transitions_than_the_feed_gives_a_gap_and_all_states(
 
 def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: Path) -> None:
     rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
+    rules += ' operator = "read"'
     policy = put(server, "acl/policy", {"Name": "history", "Rules": rules + ' service "web" { policy = "deny" }'})
     token = put(server, "acl/token", {"Policies": [{"Name": "history"}]})["SecretID"]
     flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" }} }}', f"-retry-join={server.address}")
     register(server, "before", "passing")
     with run_agent(tmp_path, "client", *flags) as client:
-        until(lambda: "acl.tokens.history must read" in client.log(), "the refusal")
+        until(lambda: "acl.tokens.history must have operator:read" in client.log(), "the refusal")
         assert is_stopped(client)
         assert select(client, "* FROM checks") == []
         put(server, f"acl/policy/{policy['ID']}", {"Name": "history", "Rules": rules})

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import KEY, OPERATOR, Access
+from discovery.acl.permissions import KEY, OPERATOR
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.go_text import go_quote
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule
@@ -17,6 +17,7 @@ from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 
 from . import schema as s
+from .recording.source import require_recorder, require_tree
 from .state import ERASURES, State, compute_digest
 
 _MAX_REPORT_CHARACTERS: Final = 64 << 10
@@ -89,8 +90,9 @@ class _Endpoints:
 
 
 def _check_report(call: Call) -> None:
+    require_recorder(call)
     for prefix in call.request.prefixes:
-        _require_tree(call, READ, prefix)
+        require_tree(call, READ, prefix)
 
 
 def _keep_unreadable(call: Call) -> s.ErasuresRequest:
@@ -107,11 +109,6 @@ def _check_erase(call: Call) -> None:
     access = READ if request.is_check else WRITE
     call.require(OPERATOR, access)
     if request.is_prefix:
-        _require_tree(call, access, request.key)
+        require_tree(call, access, request.key)
     else:
         call.require(KEY, access, request.key)
-
-
-def _require_tree(call: Call, access: Access, prefix: str) -> None:
-    if not call.identity.authorizer.allows_tree(access, prefix):
-        call.refuse(KEY, access, prefix, is_prefix=True)

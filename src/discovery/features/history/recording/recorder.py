@@ -39,7 +39,9 @@ _ADVICE: Final = {
         "history has stopped because its file cannot be used; correct its permissions, or move it away if damaged, "
         "which loses the recorded history"
     ),
-    Reason.PERMISSION_DENIED: "history has stopped; acl.tokens.history must read all nodes, all services and history.kv_prefixes",
+    Reason.PERMISSION_DENIED: (
+        "history has stopped; acl.tokens.history must have operator:read, and read all nodes, services and history.kv_prefixes"
+    ),
     Reason.NO_SERVERS: "history waits for a server that sends changes",
 }
 """Log message by the reason of an interruption."""

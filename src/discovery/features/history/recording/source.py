@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE
+from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
 from discovery.model.query import Topic
@@ -74,17 +74,28 @@ async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
     return r.ObjectChanges(index=reply.index, loss=r.Reason.PERMISSION_DENIED.value)
 
 
+def require_recorder(call: Call) -> None:
+    """Refuse the token of an application. Servers hold replaced values also without a history, which Consul never shows."""
+    call.require(OPERATOR, READ)
+
+
+def require_tree(call: Call, access: Access, prefix: str) -> None:
+    if not call.identity.authorizer.allows_tree(access, prefix):
+        call.refuse(KEY, access, prefix, is_prefix=True)
+
+
 def _check_catalog(call: Call) -> None:
+    require_recorder(call)
     for resource in (NODE, SERVICE):
         if not call.sees_all([resource]):
             call.refuse(resource, READ, "", is_prefix=True)
 
 
 def _check_prefixes(call: Call) -> None:
+    require_recorder(call)
     request = call.request
     for prefix in request.prefixes if isinstance(request, r.KeyChangesRequest) else [request.prefix]:
-        if not call.identity.authorizer.allows_tree(READ, prefix):
-            call.refuse(KEY, READ, prefix, is_prefix=True)
+        require_tree(call, READ, prefix)
 
 
 class ChangeSource:
