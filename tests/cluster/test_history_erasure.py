@@ -1,7 +1,9 @@
 """Erased values leave all histories: also those that are stopped, cut off or new, and after restores."""
 
 import base64
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -175,3 +177,19 @@ def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path
             client.flags = (*flags, flag)
             write([client.start().ready()], key, b"1")
         assert "show them: c1\n" in erase(server).err
+
+
+def test_file_of_a_development_build_is_refused_until_it_is_moved(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        write([agent], "config/a", b"1", b"2")
+        agent.kill()
+        with closing(sqlite3.connect(agent.data_dir / "history.db")) as connection:
+            connection.execute("PRAGMA user_version = 1")
+        agent.start().ready()
+        for table in ("checks", "kv"):
+            status, _, body = agent.status_of("GET", f"/v1/history/{table}")
+            assert (status >= 500, b"move the files history.db* away" in body) == (True, True), body
+        assert "move the files history.db* away" in agent.log()
+        for path in agent.data_dir.glob("history.db*"):
+            path.unlink()
+        until(lambda: list_values(agent, "config/") == [b"2"], "the new history")

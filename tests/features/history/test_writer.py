@@ -263,9 +263,10 @@ def test_history_stops_long_before_raft(tmp_path: Path, monkeypatch: pytest.Monk
         assert raised.value.errno == errno.ENOSPC
 
 
-async def test_file_of_a_newer_release_is_refused(file: File) -> None:
-    file.connection.execute("PRAGMA user_version = 2")
-    with pytest.raises(HistoryUnavailable, match="the file has format 2, expected 1"):
+@pytest.mark.parametrize(("version", "advice"), [(1, "move the files history.db"), (3, "use the release that wrote it")])
+async def test_file_of_another_format_is_refused(file: File, version: int, advice: str) -> None:
+    file.connection.execute(f"PRAGMA user_version = {version}")
+    with pytest.raises(HistoryUnavailable, match=f"the file has format {version}, expected 2; {advice}"):
         await HistoryStore(file.path).read(lambda _: None)
 
 

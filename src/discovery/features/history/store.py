@@ -81,8 +81,11 @@ class HistoryStore:
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
         (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version > tables.FORMAT_VERSION:
-            raise NewerFormat(f"the file has format {version}, expected {tables.FORMAT_VERSION}; {NEWER_FORMAT_ADVICE}")
+        if version not in (0, tables.FORMAT_VERSION):
+            problem = f"the file has format {version}, expected {tables.FORMAT_VERSION}"
+            if version > tables.FORMAT_VERSION:
+                raise NewerFormat(f"{problem}; {NEWER_FORMAT_ADVICE}")
+            raise sqlite3.DatabaseError(f"{problem}; move the files {FILE_NAME}* away to begin a new history")
         if version == 0:
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         # A power failure may undo the last transactions, but each has its rows and its position.
@@ -92,6 +95,4 @@ class HistoryStore:
         )
         if version == 0:
             connection.executescript(tables.build_script())
-        if not connection.execute("SELECT 1 FROM pragma_table_info('kv') WHERE name = 'previous_index'").fetchone():
-            connection.execute("ALTER TABLE kv ADD COLUMN previous_index INTEGER")
         (self.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()

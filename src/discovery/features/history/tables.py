@@ -16,7 +16,7 @@ from discovery.model.identifiers import fold
 
 from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, AuthoredRow, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
 """Value of `ended` in the row with the present state of an item."""
 PROTECTED_VERSIONS: Final = 2

@@ -117,6 +117,8 @@ class HistoryReader:
             async with asyncio.timeout(_ERASURE_SECONDS):
                 await self._store.may_show_keys.wait()
         except TimeoutError:
+            # If the file cannot be opened, that is the cause.
+            await self._run(lambda _connection: None)
             raise HistoryUnavailable(
                 "the history of this agent shows values only after it has asked the leader for erasures and executed them; "
                 "try again, or see its log"
