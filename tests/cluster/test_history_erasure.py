@@ -46,9 +46,9 @@ def has_leak(agent: Agent) -> bool:
     return any(b"LEAKED" in path.read_bytes() for path in agent.data_dir.glob("history.db*"))
 
 
-def erase(agent: Agent, *flags: str) -> Result:
+def erase(agent: Agent, *flags: str, is_prefix: bool = True) -> Result:
     """Run the command without its wait, which would take real time."""
-    arguments = ("history", "erase", "-yes", "-wait=0s", "-recurse", *flags, "secret/")
+    arguments = ("history", "erase", "-yes", "-wait=0s", f"-recurse={is_prefix}", *flags, "secret/")
     return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}", variables={})
 
 
@@ -193,3 +193,12 @@ def test_file_of_a_development_build_is_refused_until_it_is_moved(tmp_path: Path
         for path in agent.data_dir.glob("history.db*"):
             path.unlink()
         until(lambda: list_values(agent, "config/") == [b"2"], "the new history")
+
+
+def test_prefix_without_recurse_is_not_reported_as_erased(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        write([agent], "secret/a", b"LEAKED", b"rotated")
+        erase(agent, is_prefix=False)
+        output = until(lambda: erase(agent, "-check", is_prefix=False).out, "the erasure")
+        assert has_leak(agent)
+        assert "The keys under it were not erased" in output

@@ -45,6 +45,8 @@ def _erase(args: Arguments) -> None:
         )
     names = escape_unprintable(", ".join(status["Erased"]))
     text = f"Success! Erased the recorded values of {subject} on: {names}\n{_PRESENT_VALUES}"
+    if key.endswith("/") and not is_prefix:
+        text += "\nThe keys under it were not erased. For those, run the command with -recurse."
     print_result(args, text if names else f"No agent of this datacenter records {subject}.", status)
 
 
