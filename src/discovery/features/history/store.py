@@ -85,7 +85,7 @@ class HistoryStore:
             problem = f"the file has format {version}, expected {tables.FORMAT_VERSION}"
             if version > tables.FORMAT_VERSION:
                 raise NewerFormat(f"{problem}; {NEWER_FORMAT_ADVICE}")
-            raise sqlite3.DatabaseError(f"{problem}; move the files {FILE_NAME}* away to begin a new history")
+            raise sqlite3.DatabaseError(f"{problem}; move the files {FILE_NAME}* away, which loses the recorded history")
         if version == 0:
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         # A power failure may undo the last transactions, but each has its rows and its position.
