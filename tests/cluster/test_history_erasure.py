@@ -1,7 +1,9 @@
 """Erased values leave all histories: also those that are stopped, cut off or new, and after restores."""
 
 import base64
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -44,9 +46,9 @@ def has_leak(agent: Agent) -> bool:
     return any(b"LEAKED" in path.read_bytes() for path in agent.data_dir.glob("history.db*"))
 
 
-def erase(agent: Agent, *flags: str) -> Result:
+def erase(agent: Agent, *flags: str, is_prefix: bool = True) -> Result:
     """Run the command without its wait, which would take real time."""
-    arguments = ("history", "erase", "-yes", "-wait=0s", "-recurse", *flags, "secret/")
+    arguments = ("history", "erase", "-yes", "-wait=0s", f"-recurse={is_prefix}", *flags, "secret/")
     return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}", variables={})
 
 
@@ -166,7 +168,7 @@ def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path
     with running(Cluster(tmp_path, 1, clients=1, flags=[ACL])) as cluster:
         (server,), (client,) = cluster.servers, cluster.clients
         rules = " ".join(f'{name} {{ policy = "read" }}' for name in ('node_prefix ""', 'service_prefix ""', 'key_prefix "c"'))
-        server.http("PUT", "/v1/acl/policy", {"Name": "narrow", "Rules": rules})
+        server.http("PUT", "/v1/acl/policy", {"Name": "narrow", "Rules": f'{rules} operator = "read"'})
         token = server.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "narrow"}]})["SecretID"]
         narrow = f'-hcl=history {{ retention = "1d" kv_prefixes = ["c"] }} acl {{ tokens {{ history = "{token}" }} }}'
         flags = client.flags
@@ -175,3 +177,28 @@ def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path
             client.flags = (*flags, flag)
             write([client.start().ready()], key, b"1")
         assert "show them: c1\n" in erase(server).err
+
+
+def test_file_of_a_development_build_is_refused_until_it_is_moved(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        write([agent], "config/a", b"1", b"2")
+        agent.kill()
+        with closing(sqlite3.connect(agent.data_dir / "history.db")) as connection:
+            connection.execute("PRAGMA user_version = 1")
+        agent.start().ready()
+        for table in ("checks", "kv"):
+            status, _, body = agent.status_of("GET", f"/v1/history/{table}")
+            assert (status >= 500, b"move the files history.db* away" in body) == (True, True), body
+        assert "move the files history.db* away" in agent.log()
+        for path in agent.data_dir.glob("history.db*"):
+            path.unlink()
+        until(lambda: list_values(agent, "config/") == [b"2"], "the new history")
+
+
+def test_prefix_without_recurse_is_not_reported_as_erased(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        write([agent], "secret/a", b"LEAKED", b"rotated")
+        erase(agent, is_prefix=False)
+        output = until(lambda: erase(agent, "-check", is_prefix=False).out, "the erasure")
+        assert has_leak(agent)
+        assert "The keys under it were not erased" in output
