@@ -210,3 +210,5 @@ SELECT ARRAY[meta::jsonb]::text, concat(meta::jsonb) FROM nodes
 SELECT json_build_object('a', meta::jsonb) FROM nodes
 SELECT 'a' || 'b', count(*) FROM nodes GROUP BY 'a' || 'b' ORDER BY 'a' || 'b'
 SELECT '[1e-20]'::jsonb = '[0]', '[1.0]'::jsonb = '[1]', '[0.1]'::jsonb @> '0.10'
+-- postgres_fdw sends functions that have a special syntax as ordinary calls.
+"position"('hello', 'l'), pg_catalog.position('hello', 'o'), "substring"('hello', 2, 2), "substring"('hello', 'l+'), "extract"('year', date '2024-01-02')

@@ -168,7 +168,7 @@ _TEXTS: Final[dict[str, Template]] = {
     "substring|substr(text,int4) text": "_substring({0}, CAST({1} AS BIGINT), 2147483647)",
     "substring|substr(text,int4,int4) text": "_substring({0}, CAST({1} AS BIGINT), {2})",
     "substring(text,text) text": patterns.extract,
-    "strpos(text,text) int4": "strpos({0}, {1})",
+    "strpos|position(text,text) int4": "strpos({0}, {1})",
     "starts_with(text,text) bool": "starts_with({0}, {1})",
     "replace(text,text,text) text": "replace({0}, {1}, {2})",
     "translate(text,text,text) text": "translate({0}, {1}, {2})",

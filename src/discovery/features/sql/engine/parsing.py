@@ -37,6 +37,12 @@ class _Parser(PostgresParser):
         checkpoint()
         super()._advance(times)
 
+    def _parse_function_call(self, *arguments: Any, **options: Any) -> exp.Expr | None:
+        """Use no special syntax for a quoted name. `"position"(a, b)` has its arguments in the other order."""
+        if self._curr.token_type == TokenType.IDENTIFIER:
+            options["anonymous"] = True
+        return super()._parse_function_call(*arguments, **options)
+
     def _parse_types(self, *arguments: Any, **options: Any) -> exp.Expr | None:
         """Also accept `regtype[]`, which pgcli uses."""
         parsed = super()._parse_types(*arguments, **options)
