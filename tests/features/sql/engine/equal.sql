@@ -212,3 +212,5 @@ SELECT 'a' || 'b', count(*) FROM nodes GROUP BY 'a' || 'b' ORDER BY 'a' || 'b'
 SELECT '[1e-20]'::jsonb = '[0]', '[1.0]'::jsonb = '[1]', '[0.1]'::jsonb @> '0.10'
 -- postgres_fdw sends functions that have a special syntax as ordinary calls.
 "position"('hello', 'l'), pg_catalog.position('hello', 'o'), "substring"('hello', 2, 2), "substring"('hello', 'l+'), "extract"('year', date '2024-01-02')
+-- An operator after a literal with a type applies to the converted value.
+timestamptz '2024-01-02 10:00+03'::text, timestamp '2024-01-02 10:00'::date, date '2024-01-02 10:00'::timestamp, inet '::1'::text, jsonb '{"a": 1}'->>'a'

@@ -44,8 +44,10 @@ class _Parser(PostgresParser):
         return super()._parse_function_call(*arguments, **options)
 
     def _parse_types(self, *arguments: Any, **options: Any) -> exp.Expr | None:
-        """Also accept `regtype[]`, which pgcli uses."""
+        """Also accept `regtype[]`, which pgcli uses. Read `date '…'` as a whole, so that a following `::` applies to the date."""
         parsed = super()._parse_types(*arguments, **options)
+        if options.get("check_func") and isinstance(parsed, exp.DataType) and self._curr.token_type == TokenType.STRING:
+            return exp.Cast(this=self._parse_primary(), to=parsed)
         if isinstance(parsed, exp.ObjectIdentifier) and self._match_pair(TokenType.L_BRACKET, TokenType.R_BRACKET):
             return exp.DataType(this=exp.DType.ARRAY, expressions=[parsed], nested=True)
         return parsed
