@@ -214,3 +214,4 @@ SELECT '[1e-20]'::jsonb = '[0]', '[1.0]'::jsonb = '[1]', '[0.1]'::jsonb @> '0.10
 "position"('hello', 'l'), pg_catalog.position('hello', 'o'), "substring"('hello', 2, 2), "substring"('hello', 'l+'), "extract"('year', date '2024-01-02')
 -- An operator after a literal with a type applies to the converted value.
 timestamptz '2024-01-02 10:00+03'::text, timestamp '2024-01-02 10:00'::date, date '2024-01-02 10:00'::timestamp, inet '::1'::text, jsonb '{"a": 1}'->>'a'
+json_build_object(timestamptz '2024-01-02 10:00', 1, timestamp '2024-01-02 10:00', 2, true, 3, date '2024-01-02', 4)

@@ -205,7 +205,9 @@ def encode_or_null(value: Value) -> str:
 
 
 def encode_pair(key: Value, value: Value) -> str:
-    name = f"coalesce({format_output(key)}, _fail('22023 the key of an object must not be null'))"
+    is_spelled_as_value = key.type in ("bool", "timestamp", "timestamptz")
+    text = f"""trim({encode(key).sql}, '"')""" if is_spelled_as_value else format_output(key)
+    name = f"coalesce({text}, _fail('22023 the key of an object must not be null'))"
     return f"CAST(to_json({name}) AS VARCHAR) || ' : ' || {encode_or_null(value)}"
 
 
