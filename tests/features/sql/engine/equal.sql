@@ -215,3 +215,4 @@ SELECT '[1e-20]'::jsonb = '[0]', '[1.0]'::jsonb = '[1]', '[0.1]'::jsonb @> '0.10
 -- An operator after a literal with a type applies to the converted value.
 timestamptz '2024-01-02 10:00+03'::text, timestamp '2024-01-02 10:00'::date, date '2024-01-02 10:00'::timestamp, inet '::1'::text, jsonb '{"a": 1}'->>'a'
 json_build_object(timestamptz '2024-01-02 10:00', 1, timestamp '2024-01-02 10:00', 2, true, 3, date '2024-01-02', 4)
+nullif(date '2024-01-02', now()), nullif(timestamp '2024-01-02 10:00', now()), nullif(date '2024-01-02', timestamp '2024-01-02')

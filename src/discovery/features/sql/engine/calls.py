@@ -13,7 +13,7 @@ from .functions import SET_FUNCTIONS
 from .names import get_function_name
 from .overloads import Overloads, apply, choose
 from .scope import Scope, require_only
-from .values import Value, refuse, require_order
+from .values import TIMES, Value, refuse, require_order
 from .zones import depends_on_zone
 
 Translate: TypeAlias = Callable[[exp.Expr, Scope], Value]
@@ -68,7 +68,11 @@ def translate_call(node: exp.Expr, scope: Scope, translate: Translate) -> Value:
         if "_each" in name:
             raise refuse(f"{name} outside FROM")
         return scope.expanded.get(node) or unnest(call(SET_FUNCTIONS, name, arguments))
-    return call(scope.context.functions, name, arguments)
+    result = call(scope.context.functions, name, arguments)
+    if name == "nullif" and arguments[0].type in TIMES:
+        # PostgreSQL compares different types of times without converting the first.
+        return arguments[0].refer(f"(CASE WHEN {result.sql} IS NOT NULL THEN {arguments[0].sql} END)")
+    return result
 
 
 def unnest(items: Value) -> Value:
