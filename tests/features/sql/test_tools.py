@@ -48,6 +48,7 @@ def reference(postgres: str) -> Iterator[str]:
             connection.execute("ALTER SCHEMA public OWNER TO discovery")
             for name, table in TABLES.items():
                 columns = ", ".join(f'"{each.name}" {each.type.name.replace("_ARRAY", "[]")}' for each in table.columns)
+                columns = re.sub(r"TEXT(\[])?", r'\g<0> COLLATE "C"', columns)
                 connection.execute(f"CREATE TABLE {name} ({columns})".encode())
         yield conninfo
         server.execute("DROP DATABASE discovery WITH (FORCE)")

@@ -39,10 +39,18 @@ def test_psql_fetches_in_parts(account: Account) -> None:
     assert run_psql(conninfo, r"\set FETCH_COUNT 2", INSTANCES) == run_psql(conninfo, INSTANCES)
 
 
-def test_postgres_fdw_imports_reads_and_joins_tables(account: Account, postgres: str) -> None:
+@pytest.fixture
+def english_database(postgres: str) -> Iterator[str]:
+    """Create a database that sorts `a` before `B`, as most do, and return its connection string."""
+    with psycopg.connect(postgres, autocommit=True) as server:
+        server.execute("CREATE DATABASE english TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE en")
+        yield psycopg.conninfo.make_conninfo(postgres, dbname="english")
+        server.execute("DROP DATABASE english WITH (FORCE)")
+
+
+def test_postgres_fdw_imports_reads_and_joins_tables(account: Account, english_database: str) -> None:
     agent = account.agent
-    # Nothing is committed, because the tests share this server.
-    with psycopg.connect(postgres) as connection, connection.transaction(force_rollback=True):
+    with psycopg.connect(english_database) as connection:
         connection.execute(
             f"""CREATE EXTENSION postgres_fdw; CREATE SCHEMA remote;
             CREATE SERVER agent FOREIGN DATA WRAPPER postgres_fdw
@@ -57,6 +65,13 @@ def test_postgres_fdw_imports_reads_and_joins_tables(account: Account, postgres:
         repeated = "SELECT n, (SELECT count(*) FROM instances WHERE port > n) FROM generate_series(8000, 8003) AS n"
         for text in (INSTANCES, joined, repeated):
             assert connection.execute(text.encode()).fetchall() == agent.query(text, account.token)
+        # A merge join fails if PostgreSQL expects another order than the port sends.
+        keys = [account.prefix + name for name in ("B", "a")]
+        for key in keys:
+            agent.put(key, b"")
+        connection.execute("SET enable_hashjoin = off; SET enable_nestloop = off")
+        merged = "SELECT key FROM kv JOIN unnest(%s::text[]) AS wanted ON key = wanted ORDER BY key"
+        assert [key for (key,) in connection.execute(merged, [keys])] == keys
 
 
 def test_search_path_of_postgres_fdw_hides_the_tables(account: Account) -> None:

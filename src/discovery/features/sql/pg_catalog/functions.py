@@ -7,7 +7,7 @@ import duckdb
 
 from ..engine.failures import RAISED
 from ..errors import State
-from .objects import DATABASE, OWNER, OWNER_OID, SYSTEM_TABLE_OIDS, TABLE_OIDS, TYPES
+from .objects import COLLATION_OID, DATABASE, OWNER, OWNER_OID, SYSTEM_TABLE_OIDS, TABLE_OIDS, TYPES
 
 _ALL_TABLE_OIDS: Final = TABLE_OIDS | SYSTEM_TABLE_OIDS
 _NAME: Final = '[A-Za-z_][A-Za-z0-9_$]*|"(?:[^"]|"")+"'
@@ -98,6 +98,7 @@ FUNCTIONS: Final[Mapping[str, str]] = {
     "pg_get_userbyid(int8) text": _look_up("{0}", [(OWNER_OID, OWNER)], "'unknown (OID=' || {0} || ')'"),
     "pg_encoding_to_char(int8) text": _look_up("{0}", [(6, "UTF8")], _fail(State.FEATURE_NOT_SUPPORTED, "unsupported encoding")),
     "pg_table_is_visible(int8) bool": f"CASE WHEN list_contains({list(_ALL_TABLE_OIDS.values())}, {{0}}) THEN true END",
+    "pg_collation_is_visible(int8) bool": f"CASE WHEN {{0}} = {COLLATION_OID} THEN true END",
     "pg_type_is_visible(int8) bool": f"CASE WHEN list_contains({list(TYPES)}, {{0}}) THEN true END",
     "has_database_privilege(text,text) bool": f"{{0}} = '{DATABASE}' AND upper({{1}}) = 'CONNECT'",
     "pg_has_role(text,text) bool": f"{{0}} = '{OWNER}'",

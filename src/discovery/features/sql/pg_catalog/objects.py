@@ -9,6 +9,8 @@ DATABASE: Final = "discovery"
 OWNER: Final = "discovery"
 """Name of the only role. The user name of a login is ignored."""
 OWNER_OID: Final = 10
+COLLATION_OID: Final = 950
+"""Number of the collation C."""
 CATALOG_OID: Final = 11
 PUBLIC_OID: Final = 2200
 _FIRST_USER_OID: Final = 16384

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from ..results import Row
 from ..tables import TABLES
 from ..types import Column, SqlType
-from .objects import CATALOG_OID, DATABASE, OWNER, OWNER_OID, PUBLIC_OID, TABLE_OIDS, TYPES, Type
+from .objects import CATALOG_OID, COLLATION_OID, DATABASE, OWNER, OWNER_OID, PUBLIC_OID, TABLE_OIDS, TYPES, Type
 
 _TYPES_OF_VALUES: Final[Mapping[type, SqlType]] = {bool: SqlType.BOOL, int: SqlType.INT4, str: SqlType.TEXT}
 _HEAP_OID: Final = 2
@@ -66,7 +66,8 @@ def _describe_attribute(table: str, number: int, column: Column) -> dict[str, ob
         "attnum": number,
         "attlen": length,
         "attstorage": "x" if length < 0 else "p",
-        "attcollation": 0,
+        # Without it, postgres_fdw expects the order of its own database, and its merge joins fail.
+        "attcollation": COLLATION_OID if column.type in (SqlType.TEXT, SqlType.TEXT_ARRAY) else 0,
         **dict.fromkeys(("atttypmod", "attstattarget"), -1),
         **dict.fromkeys(("attnotnull", "atthasdef", "attisdropped"), False),
         **dict.fromkeys(("attidentity", "attgenerated", "attcompression"), ""),
@@ -150,6 +151,7 @@ RELATIONS: Final[Mapping[str, Relation]] = {
     "pg_type": _create(map(_describe_type, TYPES.values()), typdefault=_TEXT),
     "pg_roles": _create([_ROLE], rolvaliduntil=SqlType.TIMESTAMPTZ),
     "pg_am": _create([{"oid": _HEAP_OID, "amname": "heap"}]),
+    "pg_collation": _create([{"oid": COLLATION_OID, "collname": "C", "collnamespace": CATALOG_OID}]),
     "pg_tablespace": _create([{"oid": _TABLESPACE_OID, "spcname": "pg_default"}]),
     "pg_tables": _create({"schemaname": "public", "tablename": name, "tableowner": OWNER} for name in TABLES),
     "information_schema.schemata": _create(
@@ -161,7 +163,6 @@ RELATIONS: Final[Mapping[str, Relation]] = {
     ),
     # Tools name these empty tables in outer joins, which need columns.
     "pg_attrdef": _create([], oid=_INT4, adrelid=_INT4, adnum=_INT4, adbin=_TEXT),
-    "pg_collation": _create([], oid=_INT4, collname=_TEXT, collnamespace=_INT4),
     "pg_constraint": _create([], oid=_INT4, conname=_TEXT, contype=_TEXT, conrelid=_INT4, confrelid=_INT4),
     "pg_description": _create([], objoid=_INT4, classoid=_INT4, objsubid=_INT4, description=_TEXT),
     "pg_extension": _create([], oid=_INT4, extname=_TEXT, extnamespace=_INT4, extversion=_TEXT),
