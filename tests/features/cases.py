@@ -6,6 +6,7 @@
 | `rules.txt`                | its RPC methods with their rules         | `tests/server/access/test_methods.py` |
 | `cases.py`: `ACCESS_CASES` | a `Case` for each method that checks     | the same                              |
 | `cases.py`: `FILTERS`      | a `Filter` for each method that filters  | `tests/server/access/test_filters.py` |
+| `cases.py`: `WHOLE_FILTERS`| instead, those that filter by no name    | `tests/server/access/test_filters.py` |
 | `cases.py`: `COMMAND_TAGS` | name and tag of each log command         | `tests/model/test_commands.py`        |
 | `cases.py`: `FIXED_LOGS`   | a `FixedLog` with its log commands       | `tests/state/test_fixed_log.py`       |
 

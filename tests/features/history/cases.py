@@ -22,6 +22,13 @@ ACCESS_CASES: Final = (
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
     Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)), _RECORDS_KEYS),
 )
+WHOLE_FILTERS: Final = (
+    history.HISTORY_CATALOG_CHANGES,
+    history.HISTORY_OBJECT_CHANGES,
+    history.HISTORY_KEY_CHANGES,
+    history.HISTORY_KEY_VALUES,
+)
+"""They remove all authors or all rows, whatever their names. `test_authors.py` checks that."""
 COMMAND_TAGS: Final = (("ErasureChange", 140),)
 
 _RECORDER: Final = s.KeyRecorder("n1", ("a/", "b/"), "")

@@ -189,7 +189,7 @@ async def test_erased_values_leave_the_file_and_its_log(tmp_path: Path) -> None:
     file.connection.executemany("DELETE FROM kv WHERE id = ?", [(each,) for each in rng.sample(range(4000), 2400)])
     queries = ("* FROM kv WHERE key LIKE 'public%'", "complete_since FROM totals")
     before, old_id = list(map(file.select, queries)), store.id
-    file.writer.erase(Erasures("1", [Erasure("1", "secret/", is_prefix=True)]))
+    file.writer.erase(Erasures(digest="1", erasures=[Erasure("1", "secret/", is_prefix=True)]))
     overwrite_removed(store, file.connection)
     assert not re.search(b"SECRET|secret/[0-9]", file.read_bytes())
     assert list(map(file.select, queries)) == before
@@ -205,7 +205,7 @@ def test_erased_values_do_not_return_from_the_feed(file: File, part: str) -> Non
         file.writer.add_keys(rows, file.advance(), part)
         return file.select(f"key FROM kv WHERE value = x'{value.hex()}'")
 
-    wanted = Erasures("1", [Erasure("1", "a/1", is_prefix=False)])
+    wanted = Erasures(digest="1", erasures=[Erasure("1", "a/1", is_prefix=False)])
     file.start(kv_prefixes=("a/",))
     file.writer.erase(wanted)
     file.writer.pass_erasures("other/")

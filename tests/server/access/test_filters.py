@@ -276,4 +276,4 @@ async def test_every_method_that_filters_is_listed(server: Server) -> None:
     """A method without a filter in its rule may filter in its endpoint. Its `Case` then has the `field` that becomes empty."""
     filtering = {name for name, rule in (await load_rules(server)).items() if rule.filter is not None}
     filtering |= {case.method for case in CASES if case.field and not case.method.write}
-    assert filtering - {case.method for case in FILTERS} == set()
+    assert filtering - {case.method for case in FILTERS} == set(collect_cases("WHOLE_FILTERS"))

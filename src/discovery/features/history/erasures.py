@@ -68,7 +68,7 @@ class _Endpoints:
             await self._wait(server.blocking_queries.limit_wait(request.max_query_time / 1e9))
         erasures = (await self._read_state()).list_erasures(request.prefixes)
         digest = compute_digest(erasures)
-        return s.Erasures(digest, [] if digest == request.digest else erasures)
+        return s.Erasures(index=server.store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
 
     def _validate(self, request: s.ErasuresRequest) -> None:
         """Limit what a report can store, because it needs no permission to write."""

@@ -7,7 +7,7 @@ import msgspec
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import QueryOptions, Request
+from discovery.model.requests import QueryMeta, QueryOptions, Request
 
 GAPS: Final = "gaps"
 HEALTH: Final = "health"
@@ -233,7 +233,7 @@ class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
     kept: list[tuple[str, ...]] = always(new_list)
 
 
-class Erasures(Record, frozen=True):
+class Erasures(QueryMeta, frozen=True, kw_only=True):
     """All erasures that concern a recorder. The list is empty if `digest` is that of the request."""
 
     digest: str = ""

@@ -50,6 +50,10 @@ Report = Callable[[ErasuresRequest], Awaitable[Erasures]]
 """Function that adds the name of the agent to a report, and sends it to the leader."""
 
 
+class _NewErasure(Exception):
+    """Ends a run of the recorder."""
+
+
 class Recorder:
     """Recorder of one agent."""
 
@@ -99,20 +103,17 @@ class Recorder:
             await followers.wait_until_current()
         await self._execute_erasures(writer, followers)
         await followers.check_keys()
-        async with asyncio.TaskGroup() as group:
-            tasks = [
-                group.create_task(followers.follow_catalog(catalog)),
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(followers.follow_catalog(catalog))
                 # After a change of the prefixes, the file may have the latest versions already.
-                group.create_task(followers.follow_keys(keys, parts, started if has_no_keys else FOREVER)),
-                group.create_task(followers.follow_objects(objects)),
-                group.create_task(self._write(writer)),
-                group.create_task(followers.confirm_periodically()),
-            ]
-            await self._wait_for_erasure(writer.executed.digest)
-            self._store.may_show_keys.clear()
-            for task in tasks:
-                task.cancel()
-        await self._store.close()
+                group.create_task(followers.follow_keys(keys, parts, started if has_no_keys else FOREVER))
+                group.create_task(followers.follow_objects(objects))
+                group.create_task(self._write(writer))
+                group.create_task(self._watch_erasures(writer.executed.digest))
+                await followers.confirm_periodically()
+        except* _NewErasure:
+            await self._store.close()
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
         """Tell the leader that this agent records keys, execute the erasures that it has missed, and report that."""
@@ -127,8 +128,8 @@ class Recorder:
             # A server that lags behind the leader would take the changes before an erasure for later ones.
             await followers.wait_until_current()
 
-    async def _wait_for_erasure(self, digest: str) -> None:
-        """Return when the erasures differ from `digest`. The other tasks notice and report a loss of the servers."""
+    async def _watch_erasures(self, digest: str) -> None:
+        """Raise `_NewErasure` when the erasures differ from `digest`. The other tasks report a loss of the servers."""
         prefixes = self._options.kv_prefixes
         while True:
             try:
@@ -141,9 +142,10 @@ class Recorder:
                 await asyncio.sleep(_RETRY_SECONDS[0])
             elif not prefixes:
                 # The report has withdrawn that of an earlier run, and no erasure can concern this one.
-                await asyncio.Event().wait()
-            elif wanted.digest != digest:
                 return
+            elif wanted.digest != digest:
+                self._store.may_show_keys.clear()
+                raise _NewErasure
 
     async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
         """Return None while an older server prevents erasures."""

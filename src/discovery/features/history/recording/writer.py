@@ -117,7 +117,7 @@ class Writer:
         """Remove the rows of the erasures that are new. Call it only while no keys are being read, and read them anew."""
         known = set(self.executed.erasures)
         new = [erasure for erasure in wanted.erasures if erasure not in known]
-        self.executed = Erasures(wanted.digest, [*self.executed.erasures, *new])
+        self.executed = Erasures(digest=wanted.digest, erasures=[*self.executed.erasures, *new])
         with self._transaction():
             if new:
                 remove_keys(self._connection, partial(_is_covered, new))
