@@ -113,7 +113,8 @@ def test_locks_are_listed(agents: Agents) -> None:
 def test_one_rule_is_enough_for_write_access(agents: Agents) -> None:
     for access in ("read", "write"):
         token = create_token(agents, access, f'key "a" {{ policy = "{access}" }}')
-        assert succeed(agents.client, "GET", "internal/ui/permissions", token=token) == {"CanWrite": access == "write"}
+        expected = {"CanWrite": access == "write", "ConnectsByDefault": False}
+        assert succeed(agents.client, "GET", "internal/ui/permissions", token=token) == expected
     assert call(agents.client, "GET", "internal/ui/permissions", token="unknown")[0] == 403
 
 

@@ -89,9 +89,45 @@ def test_each_instance_counts_for_one_state() -> None:
     store.apply([register("n4", "web", a="critical"), register("n4", time="T", disk="critical", serfHealth="critical")])
     reply = finish(ServiceRowCache(store, None).read(0))
     (row,) = reply.rows
-    assert (row.passing, row.warning, row.maintenance, row.critical, row.on_failed_nodes) == (1, 1, 1, 1, 1)
+    assert (row.passing, row.warning, row.maintenance, row.critical, row.on_failed_nodes) == (1, 1, 1, 1, {"n4": 1})
     assert reply.failed_nodes == [row.problem]
     assert (row.problem.node, row.problem.since, row.changed_at) == ("n4", "T", "T")
+
+
+@pytest.mark.parametrize(
+    ("statuses", "impact", "since"),
+    [
+        (("critical", "critical"), "down", "2"),
+        (("critical", "maintenance"), "down", "2"),
+        (("maintenance",), "down", "1"),
+        (("critical", "critical", "warning"), "degraded", "1"),
+        (("maintenance", "passing", "critical"), "degraded", "3"),
+        (("maintenance", "warning"), "", ""),
+    ],
+)
+def test_impact_depends_on_the_healthy_instances(statuses: tuple[str, ...], impact: str, since: str) -> None:
+    store = StateStore(SCHEMA)
+    for number, status in enumerate(statuses, 1):
+        checks = {"_service_maintenance:web": "critical"} if status == "maintenance" else {"a": status}
+        store.apply([register(f"n{number}", "web", time=str(number), **checks)])
+    (row,) = finish(ServiceRowCache(store, None).read(0)).rows
+    assert (row.impact, row.impact_since) == (impact, since)
+
+
+def test_check_of_a_node_is_one_cause_and_hides_no_other() -> None:
+    store = StateStore(SCHEMA)
+    store.apply([register("n1", "web"), register("n1", disk="critical", memory="critical")])
+    store.apply([register("n2", "web", a="critical"), register("n2", load="warning")])
+    store.apply([register("n3", _node_maintenance="critical")])
+    reply = finish(ServiceRowCache(store, None).read(0))
+    assert [(each.node, each.check_id) for each in reply.failed_nodes] == [("n1", "disk")]
+    assert (reply.rows[0].on_failed_nodes, reply.rows[0].problem.node) == ({"n1": 1}, "n2")
+    nodes = finish(NodeRowCache(store, None).read(0)).rows
+    assert [(row.problem.status, row.problem.service_name) for row in nodes] == [
+        ("critical", ""),
+        ("critical", "web"),
+        ("maintenance", ""),
+    ]
 
 
 @pytest.mark.parametrize(

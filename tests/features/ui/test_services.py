@@ -25,6 +25,22 @@ def test_rows_change_at_once_but_move_only_when_idle(tab: Tab, agent: Agent) -> 
     expect(tab.names).to_have_text(["live-c", "live-b"])
 
 
+def test_service_without_healthy_instance_and_failed_node_check_come_first(tab: Tab, tmp_path: Path) -> None:
+    tab.expected_failures = ["net::ERR_"]  # The agent stops before the tab is closed.
+    with run_agent(tmp_path, "s1", "-dev") as server:
+        register(server, *(instance(name, number) for name in ("api", "cart") for number in (1, 2, 3)))
+        register(server, *(instance("payments", number, "critical", "refused") for number in (1, 2)))
+        register(server, instance("cart", 2, "critical", "slow"))
+        register(server, instance("api", 3) | {"Checks": [{"CheckID": "disk", "Status": "critical", "Output": "98% used"}]})
+        tab.open(server, "dc1/services")
+        expect(tab.sentence).to_contain_text("payments is down. 2 services are degraded. Node web-03 failed a check at")
+        tab.expect_text("web-03 reports “98% used”, which affects cart and api.")
+        expect(tab.rows).to_contain_text(["paymentsDown, 0 of 2 healthyrefused", "cart2 of 3 criticalslow", "Node web-03: 98% used"])
+        tab.check_accessibility()
+        tab.press("g", "n")
+        expect(tab.rows).to_contain_text(["web-032 of 2 critical98% used", "web-02", "web-011 of 3 criticalpayments: refused"])
+
+
 def test_hidden_tab_resumes_from_its_index(tab: Tab, agent: Agent) -> None:
     # A headless browser never hides a tab.
     set_hidden = """value => {

@@ -15,10 +15,10 @@ from .example_mesh import PROXY_OUTPUT, sidecar
 
 def test_sidecars_are_parts_of_their_instances_on_all_pages(tab: Tab, mesh: Agent) -> None:
     tab.open(mesh, "dc1/services?status=critical")
-    expect(tab.sentence).to_have_text("4 services are critical.")
-    expect(tab.names).to_have_text(["cart", "fraud-check", "ledger", "payments"])
-    expect(tab.rows.first).to_contain_text("1 of 3 criticalSidecar: connection refused on port 21000")
-    tab.press("j", "Enter")
+    expect(tab.sentence).to_have_text("fraud-check is down. 3 services are degraded.")
+    expect(tab.names).to_have_text(["fraud-check", "cart", "ledger", "payments"])
+    expect(tab.rows.nth(1)).to_contain_text("1 of 3 criticalSidecar: connection refused on port 21000")
+    tab.press("j", "j", "Enter")
     tab.expect_text("cart: 1 of 3 instances is critical.", "Clients are sent to 3 of 3. Callers in the mesh reach 2.")
     tab.press("j", "Enter")
     tab.expect_text("cart-2-sidecar-proxy is critical.", PROXY_OUTPUT, '"DestinationServiceID": "cart-2"')

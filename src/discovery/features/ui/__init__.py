@@ -1,4 +1,4 @@
-"""Web interface."""
+"""Web interface, and the command `status`, which shows its first page in a terminal."""
 
 from typing import Final
 
@@ -40,4 +40,5 @@ FEATURE: Final = Feature(
         ),
     ),
     capabilities=(schema.UI,),
+    cli={"status": "Shows what is down, since when, and why"},
 )

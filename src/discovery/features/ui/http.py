@@ -36,13 +36,17 @@ class OmittedRows(Record, frozen=True):
 
 
 class ServiceHealthList(Record, frozen=True):
-    """Rows of all services if `complete`, else the changed ones. `failed_nodes` is always complete."""
+    """Rows of all services if `complete`, else the changed ones. `failed_nodes` is always complete.
+
+    `is_partial`: the token may not read all services and nodes.
+    """
 
     index: int
     complete: bool
     services: list[ui.HealthRow]
     removed: list[str]
     failed_nodes: list[ui.Problem]
+    is_partial: bool
     omitted: OmittedRows | None = None
 
 
@@ -75,7 +79,7 @@ async def list_service_health(context: RequestContext) -> Reply:
     limit = _parse_limit(context) if context.params.get("limit") else None
     reply = await context.call(INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
     rows, omitted = _limit_rows(reply.rows, limit) if limit else (reply.rows, None)
-    body = ServiceHealthList(reply.index, reply.complete, rows, reply.removed, reply.failed_nodes, omitted)
+    body = ServiceHealthList(reply.index, reply.complete, rows, reply.removed, reply.failed_nodes, reply.is_partial, omitted)
     return await context.query_reply(body, reply)
 
 
@@ -126,7 +130,7 @@ async def list_locks(context: RequestContext) -> Reply:
     return await context.query_reply({"Locks": reply.locks}, reply)
 
 
-@documented("Returns whether the token may write anything.", params=COMMON, reply=ui.WriteAccess)
+@documented("Returns whether the token may write anything, and the default of intentions.", params=COMMON, reply=ui.WriteAccess)
 async def read_permissions(context: RequestContext) -> Reply:
     request = QueryOptions(allow_stale=True, **context.request_fields())
     return context.json_reply(await context.call(INTERNAL_WRITE_ACCESS, request))

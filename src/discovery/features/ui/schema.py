@@ -15,16 +15,22 @@ from discovery.model.requests import ChangesRequest, Empty, QueryMeta, QueryOpti
 
 MAX_RESULTS = 1000
 """Highest `limit` of a request."""
+DOWN: Final = "down"
+"""Impact on the callers of a service without a healthy instance. An instance with a warning is healthy, as in DNS."""
+DEGRADED: Final = "degraded"
+"""Impact on the callers of a service that has both healthy and critical instances."""
 
 
 class Problem(Record, frozen=True, kw_only=True):
     """Check that is not passing, with the beginning of its output. `status` may also be `maintenance`.
 
     `of_sidecar`: the check belongs to the sidecar of the instance, and `service_id` is that of the sidecar.
+    Only the rows of nodes have `service_name`.
     """
 
     node: str
     service_id: str = ""
+    service_name: str = ""
     check_id: str
     name: str = ""
     status: str
@@ -36,8 +42,11 @@ class Problem(Record, frozen=True, kw_only=True):
 class HealthRow(Record, frozen=True, kw_only=True):
     """Service or node, with the number of its instances in each state. A sidecar is a part of its instance.
 
-    `meta` has texts `key=value`. `on_failed_nodes` is a part of `critical`. `changed_at` is the latest change of a check's
-    status. Only nodes have `address`, and `status`, which is that of their own checks.
+    `meta` has texts `key=value`. `changed_at` is the latest change of a check's status. Only nodes have `address`, and `status`,
+    which is that of their own checks.
+
+    Only services have the following. `impact` is `DOWN`, `DEGRADED` or empty, and began at `impact_since`. `on_failed_nodes`
+    counts the instances that are critical because of a check of their node, by the name of that node.
     """
 
     name: str
@@ -50,7 +59,9 @@ class HealthRow(Record, frozen=True, kw_only=True):
     warning: int = 0
     critical: int = 0
     maintenance: int = 0
-    on_failed_nodes: int = 0
+    impact: str = ""
+    impact_since: str = ""
+    on_failed_nodes: dict[str, int] | None = None
     changed_at: str = ""
     problem: Problem | None = None
 
@@ -62,9 +73,14 @@ class HealthRowsRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class HealthRows(QueryMeta, frozen=True, kw_only=True):
-    """Rows by name. `complete`: these are all rows, and not only the changed ones."""
+    """Rows by name. `complete`: these are all rows, and not only the changed ones.
+
+    `failed_nodes` has one critical check of each node that has any of its own. `is_partial`: the rules of the token could hide
+    a service or a node. It does not depend on what exists, so it reveals nothing.
+    """
 
     complete: bool = False
+    is_partial: bool = False
     rows: list[HealthRow] = always(new_list)
     removed: list[str] = always(new_list)
     failed_nodes: list[Problem] = always(new_list)
@@ -193,9 +209,10 @@ def merge_locks(_request: QueryOptions, replies: list[HeldLocks]) -> HeldLocks:
 
 
 class WriteAccess(Record, frozen=True):
-    """Whether a token may write anything."""
+    """Whether a token may write anything, and whether services may connect if no intention matches."""
 
     can_write: bool = always(bool)
+    connects_by_default: bool = always(bool)
 
 
 class Timing(Record, frozen=True):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.features.ui.schema import HealthRow, HealthRows, Problem
+from discovery.features.ui.schema import DEGRADED, DOWN, HealthRow, HealthRows, Problem
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService
@@ -88,6 +88,11 @@ def _add_sidecars(catalog: Catalog, sidecars: Iterable[Key], health: _Health) ->
     return health
 
 
+def _rank(problem: Problem) -> tuple[int, bool]:
+    """Return the priority as the problem of a row. Failed nodes are listed separately, so they must not hide another cause."""
+    return _URGENCY[problem.status], bool(problem.service_id)
+
+
 class _Totals:
     """Sum of the instances of a row."""
 
@@ -95,20 +100,33 @@ class _Totals:
         self._counts: dict[str, Any] = {}
         self._problem: Problem | None = None
         self._changed_at = ""
+        self._on_failed_nodes: dict[str, int] = {}
+        self._first_critical = ""
+        self._last_problem = ""
 
     def add(self, health: _Health) -> None:
         state, problem = health.state, health.problem
-        self._count(state)
+        self._counts[state] = self._counts.get(state, 0) + 1
         self._changed_at = max(self._changed_at, health.changed_at)
         if problem is None:
             return
-        if state == CRITICAL and problem.check_id == SERF_CHECK_ID:
-            self._count("on_failed_nodes")
-        if self._problem is None or _URGENCY[state] > _URGENCY[self._problem.status]:
+        self._last_problem = max(self._last_problem, problem.since)
+        if state == CRITICAL:
+            self._first_critical = min(filter(None, (self._first_critical, problem.since)), default="")
+            if not problem.service_id:
+                self._on_failed_nodes[problem.node] = self._on_failed_nodes.get(problem.node, 0) + 1
+        if self._problem is None or _rank(problem) > _rank(self._problem):
             self._problem = problem
 
-    def _count(self, field: str) -> None:
-        self._counts[field] = self._counts.get(field, 0) + 1
+    def rate_service(self) -> dict[str, Any]:
+        """Return the fields for the impact on callers. The first page and `discovery status` both show these."""
+        if PASSING not in self._counts and WARNING not in self._counts:
+            impact, since = DOWN, self._last_problem
+        elif CRITICAL in self._counts:
+            impact, since = DEGRADED, self._first_critical
+        else:
+            return {}
+        return {"impact": impact, "impact_since": since, "on_failed_nodes": self._on_failed_nodes or None}
 
     def build_row(self, **fields: Any) -> HealthRow:
         return HealthRow(problem=self._problem, changed_at=self._changed_at, **self._counts, **fields)
@@ -178,7 +196,8 @@ class RowCache(ABC):
             if not is_cached or not position % _CACHED_ROWS_PER_STEP:
                 yield
         failed_nodes = yield from self._list_failed_nodes()
-        return HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
+        reply = HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
+        return replace(reply, is_partial=self._authorizer is not None)
 
     def _drop_outdated(self) -> Steps[None]:
         index = self._store.index
@@ -211,13 +230,16 @@ class RowCache(ABC):
         return names
 
     def _list_failed_nodes(self) -> Steps[list[Problem]]:
-        catalog, problems = self._store.catalog, []
-        for key in sorted([key for key in catalog.checks.not_passing_by_status[CRITICAL] if key[1] == _SERF_CHECK]):
+        catalog, checks = self._store.catalog, self._store.catalog.checks
+        problems: dict[str, Problem] = {}
+        for key in sorted([key for key in checks.not_passing_by_status[CRITICAL] if not checks.rows[key].service_id]):
             yield
-            check = catalog.checks.rows.get(key)
-            if check is not None and check.status == CRITICAL and not check.service_id and self._may_read(NODE, check.node):
-                problems.append(_build_problem(catalog, key))
-        return problems
+            check = checks.rows.get(key)
+            if check is None or check.service_id or find_state(check) != CRITICAL or not self._may_read(NODE, check.node):
+                continue
+            if key[0] not in problems or key[1] == _SERF_CHECK:
+                problems[key[0]] = _build_problem(catalog, key)
+        return list(problems.values())
 
     def _find_node_health(self, node: str) -> _Health:
         health = self._node_health.get(node)
@@ -314,7 +336,7 @@ class ServiceRowCache(RowCache):
             self._mesh_topics[name] = tuple(topics)
         if kind is None:
             return None
-        return totals.build_row(name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None)
+        return totals.build_row(name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None, **totals.rate_service())
 
 
 class NodeRowCache(RowCache):
@@ -342,6 +364,11 @@ class NodeRowCache(RowCache):
             yield
             service = catalog.services.rows.get(key)
             if service is not None and self._may_read(SERVICE, service.service) and not self._find_destination(key, service):
-                totals.add(_add_sidecars(catalog, sidecars.get(key, ()), _add_checks(catalog, key, own)))
+                health = _add_sidecars(catalog, sidecars.get(key, ()), _add_checks(catalog, key, own))
+                if health.problem is not None and health.problem.service_id:
+                    health = health._replace(problem=replace(health.problem, service_name=service.service))
+                totals.add(health)
         row = totals.build_row(name=name, address=node.address, status=own.state, meta=sorted(_format_meta(node.meta)) or None)
-        return replace(row, problem=own.problem or row.problem, changed_at=row.changed_at or own.changed_at)
+        # A warning of the node must not hide a critical instance.
+        is_worse = row.problem is not None and row.problem.service_id and _URGENCY[row.problem.status] > _URGENCY[own.state]
+        return replace(row, problem=row.problem if is_worse else own.problem, changed_at=row.changed_at or own.changed_at)

@@ -94,6 +94,7 @@ class UiReader:
         self._build_reply = server.build_reply
         self._call = server.dispatcher.call
         self._is_report_mode = access.report_only
+        self._connects_by_default = access.connects_by_default
         self._key_access = Access.LIST if access.requires_key_list else Access.READ
         """Access that a token needs to learn the name of a key from a list without a prefix."""
         self._searches = LongReadLimit()
@@ -183,8 +184,9 @@ class UiReader:
             return await self._run(request, lambda: list_locks(self._store, may_read))
 
     async def read_write_access(self, request: QueryOptions) -> ui.WriteAccess:
-        authorizer = await self._find_authorizer(request)
-        return ui.WriteAccess(authorizer is None or self._is_report_mode or authorizer.allows_any(Access.WRITE))
+        authorizer = (await self._identities.resolve(request.token)).authorizer
+        can_write = not self._identities.enabled or self._is_report_mode or authorizer.allows_any(Access.WRITE)
+        return ui.WriteAccess(can_write, self._connects_by_default(authorizer))
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.

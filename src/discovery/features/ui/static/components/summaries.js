@@ -1,6 +1,6 @@
 /** @file List of services or nodes with their health. */
 import { capitalize, count, number } from "../core/format.js";
-import { compareStates, filterRows, hasFailedNode, PROBLEMS, shortReason, stateWords } from "../core/health.js";
+import { compareImpact, filterRows, isDown, PROBLEMS, stateWords, summaryReason } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { setParams, withParams } from "../core/router.js";
 import { SelectionBar } from "./actions.js";
@@ -9,22 +9,30 @@ import { Age, Columns, Comb, Empty, FilterInput, Imported, Loading, Shape, Tabs 
 
 /** Rows arrive sorted by name, and sorting is stable. */
 const ORDERS = new Map([
-  ["status", (a, b) => compareStates(a, b) || Number(hasFailedNode(b)) - Number(hasFailedNode(a))],
+  ["status", compareImpact],
   ["name", () => 0],
   ["change", (a, b) => (Date.parse(b.since) || 0) - (Date.parse(a.since) || 0)],
   ["size", (a, b) => b.total - a.total],
 ]);
 
+/** Return "2 of 6 critical", or nothing if no instance has the state of the row. */
+export function renderShare(row) {
+  const { state, counts, total } = row;
+  if (isDown(row)) return html`<b class="critical down">Down</b>, 0 of ${number(total)} healthy`;
+  if (state === "passing" || !counts[state]) return null;
+  return html`<b class=${state}>${number(counts[state])} of ${number(total)}</b> ${stateWords(state)}`;
+}
+
 /** Return the cells of a row. `remark` is shown if there is no problem. */
-export function renderSummary({ key, state, counts, total, problem, since }, href, remark) {
+export function renderSummary(row, href, remark) {
+  const { key, state, counts, total, problem, since } = row;
   const isWell = state === "passing";
-  const share = html`<b class=${state}>${number(counts[state])} of ${number(total)}</b> ${stateWords(state)}`;
   return html`
     <${Shape} state=${state} />
     <a class="name cut ${isWell ? "" : "bold"}" href=${href} title=${key}>${key}</a>
     <${Comb} counts=${counts} total=${total} />
-    <span class="count cut ${isWell ? "quiet" : ""}">${isWell || !counts[state] ? count(total, "instance") : share}</span>
-    <span class="reason cut ${isWell ? "quiet" : ""}">${problem ? shortReason(problem) : remark}</span>
+    <span class="count cut ${isWell ? "quiet" : ""}">${renderShare(row) ?? count(total, "instance")}</span>
+    <span class="reason cut ${isWell ? "quiet" : ""}">${problem ? summaryReason(row) : remark}</span>
     ${!isWell && html`<${Age} since=${since} />`}`;
 }
 

@@ -26,6 +26,17 @@ const SHORT_FORMS = [
 
 export const compareStates = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
 
+export const isDown = (row) => row.summary.Impact === "down";
+
+const lostShare = ({ counts, total }) => (counts.critical + counts.maintenance) / total || 0;
+
+/** Compare summaries by their effect on callers. The servers decide what is down (`reads/health_rows.py`). */
+export const compareImpact = (a, b) =>
+  Number(isDown(b)) - Number(isDown(a)) ||
+  compareStates(a, b) ||
+  (a.isNode ? Number(hasFailedNode(b)) - Number(hasFailedNode(a)) : 0) ||
+  lostShare(b) - lostShare(a);
+
 /** Return whether the problem of a row is a node that does not answer. */
 export const hasFailedNode = (row) => row.problem?.CheckID === AGENT_CHECK;
 
@@ -48,6 +59,13 @@ export function shortReason(check) {
   return check.OfSidecar ? `Sidecar: ${reason}` : reason;
 }
 
+/** Return the reason for a row of services or nodes. It names the node or the service if that is not the row's subject. */
+export function summaryReason({ problem, isNode }) {
+  const isOfNode = !isNode && !problem.ServiceID && problem.CheckID !== AGENT_CHECK;
+  const owner = isOfNode ? `Node ${problem.Node}` : problem.ServiceName;
+  return `${owner ? `${owner}: ` : ""}${shortReason(problem)}`;
+}
+
 /** Return the row of a list for the summary of a service or node. */
 export function toSummaryRow(summary) {
   const { Critical: critical = 0, Warning: warning = 0, Maintenance: maintenance = 0, Passing: passing = 0 } = summary;
@@ -57,12 +75,13 @@ export function toSummaryRow(summary) {
     summary,
     counts,
     total: critical + warning + maintenance + passing,
-    state: PROBLEMS.find((state) => state === summary.Status) ?? PROBLEMS.find((state) => counts[state]) ?? "passing",
+    state: summary.Problem?.Status ?? "passing",
     problem: summary.Problem,
-    since: summary.Problem?.Since ?? summary.ChangedAt,
+    since: summary.ImpactSince ?? summary.Problem?.Since ?? summary.ChangedAt,
     tags: summary.Tags ?? [],
     meta: summary.Meta ?? [],
     address: summary.Address,
+    isNode: Boolean(summary.Status),
   };
 }
 
@@ -70,7 +89,7 @@ const FIELDS = {
   status: (row) => [row.state],
   tag: (row) => row.tags,
   meta: (row) => row.meta,
-  any: (row) => [row.id ?? row.key, row.node, row.address, row.problem?.Node, ...row.tags, ...row.meta],
+  any: (row) => [row.id ?? row.key, row.node, row.address, row.problem?.Node, row.problem?.ServiceName, ...row.tags, ...row.meta],
 };
 
 function parseWord(word) {

@@ -4,52 +4,70 @@ import { Empty, Headline, Loaded } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
 import { CURL_PUT, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
-import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
+import { AGENT_CHECK, compareImpact, isDown, shortReason, statePredicate, toSummaryRow } from "../core/health.js";
 import { agent, html } from "../core/html.js";
 import { link, route } from "../core/router.js";
 
+const MAX_CAUSES = 3;
 const REGISTER_COMMAND = `${CURL_PUT} -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
 
 const renderRow = (row) => renderSummary(row, link("services", row.key), row.tags.slice(0, 20).join(", "));
 const nameRows = (rows) => listNames(rows.map((row) => row.key));
 
 function describeFailedNodes(nodes) {
-  if (nodes.length > 1) return ` ${number(nodes.length)} nodes stopped answering.`;
-  return nodes.map(({ Node, Since }) => html` Node <span class="word">${Node}</span> stopped answering${atTime(Since)}.`);
+  const areSilent = nodes.every((node) => node.CheckID === AGENT_CHECK);
+  if (nodes.length > 1) return ` ${number(nodes.length)} nodes ${areSilent ? "stopped answering" : "have failed"}.`;
+  const event = areSilent ? "stopped answering" : "failed a check";
+  return nodes.map(({ Node, Since }) => html` Node <span class="word">${Node}</span> ${event}${atTime(Since)}.`);
 }
 
-/** Return which services are critical because of failed nodes, and which for other reasons. */
-function describeCauses(critical, failedNodes) {
-  const withNodes = critical.filter((row) => row.summary.OnFailedNodes);
-  const others = critical.filter((row) => row.counts.critical > (row.summary.OnFailedNodes ?? 0));
-  const lost = withNodes.reduce((sum, row) => sum + row.summary.OnFailedNodes, 0);
+/** Return one sentence for each failed node, with the services that it affects. Those that affect most come first. */
+function describeNodeCauses(rows, failedNodes) {
+  const losses = rows.flatMap((row) => Object.keys(row.summary.OnFailedNodes ?? {}).map((node) => ({ node, key: row.key })));
+  const byNode = Map.groupBy(losses, ({ node }) => node);
+  const causes = failedNodes.map((check) => ({ check, services: byNode.get(check.Node) ?? [] }));
+  causes.sort((a, b) => b.services.length - a.services.length);
+  const describe = ({ check, services }) => html`
+    <a class="word" href=${link("nodes", check.Node)}>${check.Node}</a>${" "}
+    ${check.CheckID === AGENT_CHECK ? "does not answer" : `reports “${shortReason(check).slice(0, 80)}”`}
+    ${services.length > 0 && `, which affects ${nameRows(services)}`}.${" "}`;
+  const more = causes.length - MAX_CAUSES;
+  return html`
+    ${causes.slice(0, MAX_CAUSES).map(describe)}
+    ${more > 0 && html`<a href="${link("nodes")}?status=critical">${count(more, "more node")}</a>`}`;
+}
+
+function describeWell(total, isPartial) {
+  if (!total) return "There are no services to show.";
+  if (isPartial) return `The ${count(total, "visible service is", "visible services are")} well.`;
+  return total > 1 ? `All ${number(total)} services are well.` : "The only service is well.";
+}
+
+/** Return the sentences about the services with problems, the most important one first. */
+function describeImpact(problems) {
+  const down = problems.filter(isDown);
+  const degraded = problems.filter((row) => row.summary.Impact === "degraded").length;
   const sentences = [
-    lost && `${nameRows(withNodes)} lost ${count(lost, "instance")} with ${failedNodes.length === 1 ? "it" : "them"}.`,
-    others.length && `${nameRows(others)} ${statePredicate("critical", others.length)} on nodes that answer.`,
-  ];
-  return sentences.filter(Boolean).join(" ");
+    down.length && `${nameRows(down)} ${down.length === 1 ? "is" : "are"} down.`,
+    degraded && `${count(degraded, "service is", "services are")} degraded.`,
+  ].filter(Boolean);
+  if (sentences.length || !problems.length) return sentences;
+  const affected = problems.filter((row) => row.state === problems[0].state).length;
+  return [`${count(affected, "service")} ${statePredicate(problems[0].state, affected)}.`];
 }
 
-function describeWell(total) {
-  if (total > 1) return `All ${number(total)} services are well.`;
-  return total ? "The only service is well." : "There are no services to show.";
-}
-
-function FailedNodesLink({ nodes }) {
-  if (nodes.length > 1) return html`<a href="${link("nodes")}?status=critical">Open the nodes</a>`;
-  return nodes.map(({ Node }) => html`<a class="word" href=${link("nodes", Node)}>Open ${Node}</a>`);
-}
-
-function ServicesHeadline({ rows, failedNodes, omitted }) {
-  const worst = PROBLEMS.find((state) => rows.some((row) => row.state === state));
-  const affected = rows.filter((row) => row.state === worst);
-  const bold = worst && `${count(affected.length, "service")} ${statePredicate(worst, affected.length)}.`;
+function ServicesHeadline({ rows, failedNodes, omitted, isPartial }) {
+  const problems = rows.filter((row) => row.problem).sort(compareImpact);
+  const [bold, second] = describeImpact(problems);
   const instances = rows.reduce((sum, row) => sum + row.total, omitted.Instances);
   const total = rows.length + omitted.Services;
-  const calmDetails = instances > 0 && `${count(instances, "instance is", "instances are")} registered, and none is critical.`;
+  const text = [!bold && describeWell(total, isPartial), second && ` ${second}`, describeFailedNodes(failedNodes)];
+  const isCalm = instances > 0 && !problems.some((row) => row.summary.Impact);
   return html`
-    <${Headline} title="Services" bold=${bold} text=${[!worst && describeWell(total), describeFailedNodes(failedNodes)]}>
-      ${worst === "critical" ? describeCauses(affected, failedNodes) : calmDetails} <${FailedNodesLink} nodes=${failedNodes} />
+    <${Headline} title="Services" bold=${bold} text=${text}>
+      ${isPartial && total > 0 && "The token may not read all services and nodes. "}
+      ${isCalm && `${count(instances, "instance is", "instances are")} registered, and none is critical. `}
+      ${describeNodeCauses(problems, failedNodes)}
     <//>`;
 }
 
@@ -71,8 +89,8 @@ export function Services({ params }) {
       ? html`<${Empty} text="To register a service:" command=${REGISTER_COMMAND} needs="service:read" />`
       : html`<${Empty} text="Register a service with an agent of ${datacenter}." needs="service:read" />`;
   // The servers always register the service `consul`.
-  const renderPage = ({ rows, FailedNodes = [], Omitted = { Services: 0, Instances: 0 } }) => html`
-    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} />
+  const renderPage = ({ rows, FailedNodes = [], IsPartial, Omitted = { Services: 0, Instances: 0 } }) => html`
+    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} isPartial=${IsPartial} />
     <${SummaryList} rows=${rows} params=${params} kind="service" filterLabel="Filter by name, tag or metadata"
       omitted=${Omitted.Services} renderRow=${renderRow} renderActions=${renderActions}>
       ${rows.every((row) => row.key === "consul") && advice}

@@ -1,0 +1,238 @@
+"""`status`: the first page of the web interface in a terminal. The servers rate the services, also if no agent serves pages."""
+
+import json
+import sys
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Any, Final, NoReturn, TypeAlias
+
+from discovery.cli.action import Action
+from discovery.cli.client import Client, RequestError, StatusError, create_client
+from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
+from discovery.cli.terminal import Colour, colourize
+from discovery.model.records import SERF_CHECK_ID
+
+from .schema import DEGRADED, DOWN
+
+_Json: TypeAlias = dict[str, Any]
+
+_WELL: Final = "well"
+_UNKNOWN: Final = "unknown"
+_EXIT_CODES: Final = {_WELL: 0, _UNKNOWN: 1, DOWN: 2, DEGRADED: 3}
+"""Every other failure of a command has the code 1 too, so none of them looks like a result."""
+_COLOURS: Final = {_WELL: Colour.GREEN, _UNKNOWN: Colour.YELLOW, DOWN: Colour.RED, DEGRADED: Colour.YELLOW}
+_ORDER: Final = (DOWN, DEGRADED, "warning", "maintenance")
+_COUNTS: Final = ("Passing", "Warning", "Critical", "Maintenance")
+_TIMEOUT_SECONDS: Final = 15.0
+_WATCH_SECONDS: Final = 2.0
+_MAX_NAMES: Final = 3
+_MAX_REASON_CHARACTERS: Final = 120
+_AGE_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
+
+
+def _show_status(args: Arguments) -> int:
+    client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS)
+    if args.flag("watch"):
+        _watch(client, args)
+    report = _read_report(client)
+    print_result(args, _format_report(report), report)
+    return _EXIT_CODES[report["Status"]]
+
+
+def _watch(client: Client, args: Arguments) -> NoReturn:
+    """Print each different report. A blocking query would not notice the loss of the leader."""
+    previous = None
+    while True:
+        report = _read_report(client)
+        if report != previous:
+            print(json.dumps(report) if is_json(args) else f"{time.strftime('%H:%M:%S')} {_format_report(report)}\n", flush=True)
+        previous = report
+        time.sleep(_WATCH_SECONDS)
+
+
+# --- Report ---
+
+
+def _read_report(client: Client) -> _Json:
+    """Return the document of `-format=json`. `Unknown` has the reasons why it may be incomplete or out of date."""
+    unknown: list[str] = []
+    cluster: _Json | None = None
+    health: _Json = {}
+    try:
+        leader = client.get("/v1/status/leader").json()
+        if not leader:
+            unknown.append('The cluster has no leader, so its data may be out of date. Run "discovery doctor" on a server.')
+        # A server that is cut off still names its last leader. Only a consistent read shows that the data is current.
+        params: _Json = {"limit": 1, "consistent" if leader else "stale": True}
+        health = client.get("/v1/internal/ui/service-health", params).json()
+        cluster = _read_cluster(client, leader) if leader else None
+    except RequestError as error:
+        unknown.append(_describe_failure(error))
+    if health.get("IsPartial"):
+        unknown.append('The token may not read all services and nodes. Use one with "read" for service_prefix "" and node_prefix "".')
+    rows = health.get("Services", [])
+    services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
+    nodes = _describe_nodes(health.get("FailedNodes", []), services)
+    found = {service["Status"] for service in services}
+    is_degraded = DEGRADED in found or nodes or (cluster and cluster["UnhealthyServers"])
+    return {
+        "Status": _UNKNOWN if unknown else DOWN if DOWN in found else DEGRADED if is_degraded else _WELL,
+        "Unknown": unknown,
+        "Cluster": cluster,
+        "TotalServices": len(rows) + health.get("Omitted", {}).get("Services", 0),
+        "Services": services,
+        "FailedNodes": nodes,
+    }
+
+
+def _describe_failure(error: RequestError) -> str:
+    if isinstance(error, StatusError) and error.status == 404:
+        return "The agent does not have the summary of services. It must be a release of discovery after 0.2."
+    return f"The state cannot be read: {error}"
+
+
+def _read_cluster(client: Client, leader: str) -> _Json:
+    """Return the state of the servers. Without `operator:read`, only the address of the leader is known."""
+    response = client.get("/v1/operator/autopilot/health", accept=(200, 403, 429))
+    if response.status == 403:
+        return {"Leader": leader, "Servers": None, "UnhealthyServers": None, "FailureTolerance": None}
+    health = response.json()
+    servers = health["Servers"] or []
+    return {
+        "Leader": next((server["Name"] for server in servers if server["Leader"]), leader),
+        "Servers": len(servers),
+        "UnhealthyServers": sorted(server["Name"] for server in servers if not server["Healthy"]),
+        "FailureTolerance": health["FailureTolerance"],
+    }
+
+
+def _describe_service(row: _Json) -> _Json:
+    problem = row["Problem"]
+    return {
+        "Name": row["Name"],
+        "Status": row.get("Impact") or problem["Status"],
+        "Healthy": row.get("Passing", 0) + row.get("Warning", 0),
+        "Instances": sum(row.get(state, 0) for state in _COUNTS),
+        "Since": row.get("ImpactSince") or problem.get("Since", ""),
+        "Check": problem,
+        "OnFailedNodes": row.get("OnFailedNodes", {}),
+    }
+
+
+def _rank_service(service: _Json) -> tuple[int, float]:
+    return _ORDER.index(service["Status"]), service["Healthy"] / service["Instances"]
+
+
+def _describe_nodes(checks: list[_Json], services: list[_Json]) -> list[_Json]:
+    """Return the failed nodes, first those that affect most services."""
+    affected: dict[str, list[str]] = {}
+    for service in services:
+        for node in service["OnFailedNodes"]:
+            affected.setdefault(node, []).append(service["Name"])
+    nodes = [
+        {"Name": check["Node"], "Since": check.get("Since", ""), "Check": check, "Services": affected.get(check["Node"], [])}
+        for check in checks
+    ]
+    return sorted(nodes, key=lambda node: -len(node["Services"]))
+
+
+# --- Text ---
+
+
+def _format_report(report: _Json) -> str:
+    headline = colourize(escape_unprintable(" ".join(_list_sentences(report))), _COLOURS[report["Status"]], sys.stdout)
+    remarks = [*report["Unknown"], *([_format_cluster(report["Cluster"])] if report["Cluster"] else [])]
+    services = [
+        (each["Name"], each["Status"], f"{each['Healthy']} of {each['Instances']}", _format_since(each), _format_cause(each))
+        for each in report["Services"]
+    ]
+    nodes = [
+        (each["Name"], _format_since(each), _format_names(each["Services"]) or "-", _format_reason(each["Check"]))
+        for each in report["FailedNodes"]
+    ]
+    parts = ["\n".join([headline, *map(escape_unprintable, remarks)])]
+    if services:
+        parts.append(_format_rows(("Service", "Status", "Healthy", "Since", "Reason"), *services))
+    if nodes:
+        parts.append(_format_rows(("Failed node", "Since", "Affects", "Reason"), *nodes))
+    return "\n\n".join(parts)
+
+
+def _format_rows(*rows: tuple[str, ...]) -> str:
+    return format_table([escape_unprintable(cell) for cell in row] for row in rows)
+
+
+def _list_sentences(report: _Json) -> Iterator[str]:
+    down, degraded = ([each["Name"] for each in report["Services"] if each["Status"] == impact] for impact in (DOWN, DEGRADED))
+    if report["Unknown"]:
+        yield "The state is unknown."
+    if down:
+        yield f"{_format_names(down)} {'is' if len(down) == 1 else 'are'} down."
+    if degraded:
+        yield f"{_count(len(degraded), 'service is', 'services are')} degraded."
+    if report["FailedNodes"]:
+        yield f"{_count(len(report['FailedNodes']), 'node has', 'nodes have')} failed."
+    if not (report["Unknown"] or down or degraded):
+        yield f"No service is down or degraded ({report['TotalServices']} registered)."
+
+
+def _format_cluster(cluster: _Json) -> str:
+    if cluster["Servers"] is None:
+        return f"Cluster: {cluster['Leader']} leads. The health of the servers needs operator:read."
+    unhealthy, total = cluster["UnhealthyServers"], cluster["Servers"]
+    servers = f"{total - len(unhealthy)} of {total}" + (f" (not {_format_names(unhealthy)})" if unhealthy else "")
+    return f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."
+
+
+def _format_cause(service: _Json) -> str:
+    check = service["Check"]
+    if not check.get("ServiceID"):
+        nodes = sorted(service["OnFailedNodes"])
+        return f"nodes {_format_names(nodes)}" if len(nodes) > 1 else f"node {check['Node']}: {_format_reason(check)}"
+    return f"{check['ServiceID']} on {check['Node']}: {_format_reason(check)}"
+
+
+def _format_reason(check: _Json) -> str:
+    if check["CheckID"] == SERF_CHECK_ID:
+        return "does not answer"
+    line: str = check.get("Output", "").strip().partition("\n")[0].rstrip()
+    if len(line) > _MAX_REASON_CHARACTERS:
+        return f"{line[:_MAX_REASON_CHARACTERS]}..."
+    return line or f'check "{check.get("Name") or check["CheckID"]}"'
+
+
+def _format_since(item: _Json) -> str:
+    """Return the age, such as `5 min`."""
+    if not item["Since"]:
+        return "-"
+    seconds = max(0, int((datetime.now(UTC) - datetime.fromisoformat(item["Since"])).total_seconds()))
+    return next((f"{seconds // size} {unit}" for unit, size in _AGE_UNITS if seconds >= 2 * size), f"{seconds} s")
+
+
+def _format_names(names: list[str]) -> str:
+    if len(names) > _MAX_NAMES:
+        return f"{', '.join(names[:_MAX_NAMES])} and {len(names) - _MAX_NAMES} more"
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+
+
+def _count(number: int, one: str, many: str) -> str:
+    return f"{number} {one if number == 1 else many}"
+
+
+STATUS: Final = Action(
+    "status [options]",
+    "Shows what is down, since when, and why",
+    _show_status,
+    (
+        *AGENT_FLAGS,
+        *(flag for flag in SERVER_FLAGS if flag.name == "datacenter"),
+        FORMAT,
+        Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
+    ),
+    "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is down, "
+    "3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an error, "
+    "without a leader, or if the token may not read all services and nodes.",
+)
