@@ -4,7 +4,7 @@ import re
 from datetime import UTC, datetime
 from urllib.parse import quote
 
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
 from discovery.features.history.records import SECOND
 from tests.cluster.agents import Agent
@@ -101,6 +101,23 @@ def test_failed_sidecar_counts_for_its_instance(tab: Tab, past: Past) -> None:
     expect(tab.page.locator(".timeline-moment")).to_contain_text("meshed-2 was critical.")
     for row in rows:
         past.agent.http("PUT", "/v1/catalog/deregister", {"Node": row["Node"], "ServiceID": row["Service"]["ID"]})
+
+
+def test_new_history_opens_on_hour_and_does_not_move_the_tabs(tab: Tab, mesh: Agent) -> None:
+    delayed: list[Route] = []
+    tab.page.route("**/timeline.js", lambda route: delayed.append(route))
+    tab.open(mesh, "dc1/services/payments")
+    tabs = tab.page.get_by_label("Views")
+    while not delayed:
+        expect(tabs).to_be_visible()
+    tab.page.evaluate("document.fonts.ready")
+    before = tabs.evaluate("element => element.offsetTop")
+    delayed[0].continue_()
+    expect(tab.page.get_by_role("slider")).to_be_visible()
+    expect(tab.button("Hour")).to_have_attribute("aria-pressed", "true")
+    assert tabs.evaluate("element => element.offsetTop") == before
+    tab.activate("Day")
+    expect(tab.button("Day")).to_have_attribute("aria-pressed", "true")
 
 
 def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> None:

@@ -30,9 +30,13 @@ function readSidecarProblems(health, sidecars, params, signal) {
   });
 }
 
-/** Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history. */
-async function readTimeline(filter, sidecars, length, until, signal) {
-  const from = (until || now() * 1000) - length;
+/**
+ * Return the timeline that ends at `until`, or now if that is NaN. Return null if no server has a history.
+ * Without a `chosen` period, it shows a day, or an hour if the history is shorter than that.
+ */
+async function readTimeline(filter, sidecars, chosen, until, signal) {
+  const end = until || now() * 1000;
+  const from = end - PERIODS.get(chosen || USUAL_PERIOD);
   const period = { since: encodeTime(from), ...(until && { until: encodeTime(until) }) };
   const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
   if (health.Unreachable) throw new Error(`No history is available from ${listNames(health.Unreachable)}.`);
@@ -43,17 +47,18 @@ async function readTimeline(filter, sidecars, length, until, signal) {
   // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
   const times = [health.Start, ...health.Rows.map((row) => row.EndTime || row.StartTime)];
   const to = until || Math.max(now() * 1000, parseTime(times.reduce((a, b) => (a > b ? a : b))) + 1);
-  return buildTimeline(health, gaps.Rows, { from, to, isLive: !until });
+  const shown = chosen || (parseTime(health.Start) > end - PERIODS.get("hour") ? "hour" : USUAL_PERIOD);
+  return { ...buildTimeline(health, gaps.Rows, { from: end - PERIODS.get(shown), to, isLive: !until }), period: shown };
 }
 
-function useTimeline(filter, sidecars, length, until) {
-  const key = JSON.stringify([filter, sidecars, length, until]);
+function useTimeline(filter, sidecars, period, until) {
+  const key = JSON.stringify([filter, sidecars, period, until]);
   const last = useRef({ key: "", pauseMs: 0 });
   async function load(signal) {
     const pauseMs = last.current.key === key ? Math.min(MAX_PAUSE_MS, last.current.pauseMs) : 0;
     if (pauseMs) await new Promise((resolve) => setTimeout(resolve, pauseMs));
     const started = performance.now();
-    const timeline = await readTimeline(filter, sidecars, length, until, signal);
+    const timeline = await readTimeline(filter, sidecars, period, until, signal);
     last.current = { key, pauseMs: timeline ? (performance.now() - started) * PAUSE_FACTOR : MAX_PAUSE_MS };
     return timeline;
   }
@@ -84,19 +89,21 @@ function Summary({ query: { data, error }, isPartial }) {
 
 /** `filter` has the query parameters that select the service or the instance. */
 function TimelineView({ filter, sidecars, params }) {
-  const period = PERIODS.has(params.get("period")) ? params.get("period") : USUAL_PERIOD;
+  const fallback = params.has("at") || params.has("until") ? USUAL_PERIOD : "";
+  const chosen = PERIODS.has(params.get("period")) ? params.get("period") : fallback;
   const requested = parseTime(params.get("at"));
-  const until = findEnd(parseTime(params.get("until")), requested, PERIODS.get(period));
-  const query = useTimeline(filter, sidecars, PERIODS.get(period), until);
+  const until = findEnd(parseTime(params.get("until")), requested, PERIODS.get(chosen || USUAL_PERIOD));
+  const query = useTimeline(filter, sidecars, chosen, until);
   const timeline = query.data;
+  const period = chosen || timeline?.period;
   if (timeline === null) return html`<${Off} text="For a timeline, add to a server:" setting='history { retention = "30d" }' />`;
 
   const at = timeline && requested >= timeline.from && requested < timeline.to ? requested : Number.NaN;
   // A timeline that ends now would move when its first moment has been selected.
   const endFor = (time) => until || (time < timeline.from + 60 * SECOND && timeline.to);
-  const select = (time) => setParams({ at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
+  const select = (time) => setParams({ period, at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
   const renderPeriod = (id) => html`
-    <button aria-pressed=${id === period} onClick=${() => setParams({ period: id === USUAL_PERIOD ? "" : id, until: "" })}>
+    <button aria-pressed=${id === period} onClick=${() => setParams({ period: id, until: "" })}>
       ${capitalize(id)}
     </button>`;
   return html`

@@ -8,13 +8,17 @@ const listParts = (slot) =>
 /** Return the parts of a slot as entries for `Tabs`. A tab with `filterLabel` wants the input for the parameter `filter`. */
 export const partTabs = listParts;
 
-/** The parts of a slot, or only the one with `id`. They receive all other properties. */
+/**
+ * The parts of a slot, or only the one with `id`. They receive all other properties.
+ * The `height` of a part is reserved in pixels, so that the content below it does not move when it has loaded.
+ */
 export function Parts({ slot, id, ...props }) {
   const renderPart = ({ feature, module }) => html`
     <${Lazy} key="${feature}/${module}" feature=${feature} module=${module} props=${props} isPart isQuiet=${!id} />`;
+  const reserve = (part) => html`<div class="reserved" style=${{ minHeight: `${part.height}px` }}>${renderPart(part)}</div>`;
   return listParts(slot)
     .filter((part) => !id || part.id === id)
-    .map(renderPart);
+    .map((part) => (part.height ? reserve(part) : renderPart(part)));
 }
 
 /** Line for a feature that is off. `text` is followed by the `setting` that enables it. */
