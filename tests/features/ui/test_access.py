@@ -71,6 +71,26 @@ def test_remembered_read_only_token_has_no_buttons(tab: Tab, protected: Agent) -
     assert tab.page.evaluate("sessionStorage.length") == 0
 
 
+def test_only_a_remembered_login_reaches_new_tabs_and_ends_in_all(tab: Tab, protected: Agent) -> None:
+    secret = create_token(protected, "tabs", _READ)
+    tab.open(protected, "dc1/services")
+    log_in(tab, secret)
+    tab.expect_text("payments")
+    with tab.page.context.new_page() as second_page, tab.page.context.new_page() as third_page:
+        second, third = Tab(second_page), Tab(third_page)
+        second.open(protected, "dc1/services")
+        second.expect_text("There are no services to show.")
+        log_in(second, secret, "Tab", "Space")
+        second.expect_text("payments")
+        third.open(protected, "dc1/services")
+        third.expect_text("payments")
+        assert secret not in third_page.evaluate("JSON.stringify([localStorage, document.cookie])")
+        third.activate("Token")
+        expect(third.dialog.get_by_role("checkbox")).to_be_checked()
+        third.confirm("Log out")
+        second.expect_text("There are no services to show.")
+
+
 def test_refusals_show_text_of_api(tab: Tab, protected: Agent) -> None:
     tab.expected_failures = ["403"]
     tab.open(protected, "dc1/overview/server-status")

@@ -2,7 +2,7 @@
 import { readOnlyReason } from "./components/actions.js";
 import { DialogHost, loadDialog, openDialog } from "./components/dialog.js";
 import { Headline, Lazy, Shape, useNow } from "./components/page.js";
-import { read, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
+import { read, requestLogin, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
 import { duration, unique } from "./core/format.js";
 import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
 import { link, navigate, route, useKeys } from "./core/router.js";
@@ -120,5 +120,5 @@ function App() {
 }
 
 // An empty page that is drawn first would delay the rows.
-await waitForPreloads();
+await Promise.all([waitForPreloads(), requestLogin()]);
 render(html`<${App} />`, document.getElementById("app"));

@@ -1,6 +1,6 @@
 /** @file Requests to the HTTP API, and hooks that read data and update it: by blocking queries, by polling, or once. */
 import { findLeftAction, getLeaveSignal } from "./action.js";
-import { agent, Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
+import { agent, staysLoggedIn, Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
 import { route } from "./router.js";
 
 const TOKEN_ITEM = "discovery.token";
@@ -13,11 +13,35 @@ const PRELOAD_MAX_AGE_MS = 10_000;
 export const token = new Store(sessionStorage.getItem(TOKEN_ITEM) ?? "");
 let clockOffsetMs = 0;
 
-/** Use the secret for all further requests. If `remember` is set, it survives a reload of this tab. */
+/** Use the secret for all further requests. If `remember` is set, it survives a reload, and new tabs receive it. */
 export function setToken(secret, remember = false) {
   if (remember) sessionStorage.setItem(TOKEN_ITEM, secret);
   else sessionStorage.removeItem(TOKEN_ITEM);
   token.set(secret);
+}
+
+// Tabs pass a remembered token to each other. In `localStorage`, it would remain after the last tab has been closed.
+const logins = new BroadcastChannel("discovery.logins");
+let awaitsLogin = agent.hasAcls && !token.value && staysLoggedIn.value === "on";
+token.listeners.add(() => (awaitsLogin = false));
+logins.addEventListener("message", ({ data: { kind, secret } }) => {
+  const remembered = sessionStorage.getItem(TOKEN_ITEM);
+  if (kind === "request" && remembered) logins.postMessage({ kind: "login", secret: remembered });
+  if (kind === "login" && awaitsLogin) setToken(secret, true);
+  if (kind === "logout" && secret === remembered) setToken("");
+});
+
+/** Request the token of another tab, and wait briefly for it. A later reply is still used. */
+export async function requestLogin() {
+  if (!awaitsLogin) return;
+  logins.postMessage({ kind: "request" });
+  await Promise.race([new Promise((resolve) => token.listeners.add(resolve)), sleep(PRELOAD_WAIT_MS)]);
+}
+
+/** Log out the other tabs that share the token of this one. */
+export function logOutOtherTabs() {
+  const secret = sessionStorage.getItem(TOKEN_ITEM);
+  if (secret) logins.postMessage({ kind: "logout", secret });
 }
 
 /** Start of a command line for a PUT request. With access control, it sends the token that the commands of the program use. */

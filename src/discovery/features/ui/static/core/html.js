@@ -77,6 +77,7 @@ function createPreference(name, initial) {
 }
 
 export const theme = createPreference("theme", "system");
+export const staysLoggedIn = createPreference("stay-logged-in", "off");
 export const shortcuts = createPreference("shortcuts", "on");
 
 const applyTheme = () => document.documentElement.setAttribute("data-theme", theme.value);

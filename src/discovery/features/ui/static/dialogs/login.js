@@ -1,12 +1,14 @@
 /** @file Login with a token, and logout. */
 import { closeDialog, Dialog } from "../components/dialog.js";
-import { read, request, setToken, token, useLoad } from "../core/api.js";
-import { html, useState } from "../core/html.js";
+import { logOutOtherTabs, read, request, setToken, token, useLoad } from "../core/api.js";
+import { html, staysLoggedIn, useState } from "../core/html.js";
 import { confirmDiscard } from "../core/router.js";
 
 function switchToken(secret, remember) {
   if (!confirmDiscard()) return;
   closeDialog();
+  if (secret) staysLoggedIn.set(remember ? "on" : "off");
+  else logOutOtherTabs();
   setToken(secret, remember);
 }
 
@@ -32,7 +34,10 @@ export default function Login() {
         <label class="field">
           Secret of the token<input name="secret" type="password" autocomplete="one-time-code" required />
         </label>
-        <label><input name="remember" type="checkbox" /> Remember it until this tab is closed</label>
+        <label>
+          <input name="remember" type="checkbox" defaultChecked=${staysLoggedIn.value === "on"} />
+          ${" "}Stay logged in after a reload and in new tabs, until all tabs are closed
+        </label>
         <p class="critical" role="alert">${failure}</p>
         <div class="buttons">
           ${token.value && html`<button type="button" class="button" onClick=${() => switchToken("")}>Log out</button>`}
