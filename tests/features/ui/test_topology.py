@@ -25,7 +25,7 @@ def test_sidecars_are_parts_of_their_instances_on_all_pages(tab: Tab, mesh: Agen
     tab.open(mesh, "dc1/nodes/web-02/service-instances")
     tab.expect_text("It has 9 instances, 3 critical.")
     tab.press("/", *"cart")
-    expect(tab.dialog.get_by_role("option").filter(has_text="Service")).to_have_text(["cartService"])
+    expect(tab.dialog.get_by_role("option").filter(has_text="Service")).to_have_text(["cart 1 of 3 criticalService"])
     tab.open(mesh, "dc1/services/checkout/instances/web-01/checkout-1/upstreams")
     expect(tab.page.locator(".sidecar li")).to_have_text(["payments127.0.0.1:9001", "cart127.0.0.1:9002"])
     tab.check_accessibility()

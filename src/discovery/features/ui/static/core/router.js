@@ -119,11 +119,12 @@ function isNativeKey({ target, key, ctrlKey, metaKey, altKey }) {
 }
 
 function handleKey(event) {
-  if (isNativeKey(event)) {
+  const isFind = event.key === "k" && (event.ctrlKey || event.metaKey) && !document.querySelector("dialog[open]");
+  if (!isFind && isNativeKey(event)) {
     if (event.key === "Escape" && !event.target.closest("dialog")) event.target.blur();
     return;
   }
-  const name = prefix + event.key;
+  const name = isFind ? "/" : prefix + event.key;
   prefix = name === "g" ? "g " : "";
   const scope = [...scopes].sort((a, b) => b.priority - a.priority).find(({ handlers }) => handlers[name]);
   if (!scope) return;

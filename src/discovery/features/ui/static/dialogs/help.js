@@ -4,7 +4,7 @@ import { html } from "../core/html.js";
 import { SECTIONS } from "../core/sections.js";
 
 const KEYS = {
-  "/": "Find a service, node, key or action",
+  "/ Ctrl+K": "Find a service, node, key or action",
   f: "Filter the list",
   "j k ↓ ↑": "Move down and up",
   "Home End": "Move to the first and last row",

@@ -1,10 +1,13 @@
 /** @file Search for services, nodes, keys and actions. */
 import { readOnlyReason, rule, useMissingRule } from "../components/actions.js";
 import { attempt, closeDialog, Dialog } from "../components/dialog.js";
-import { ErrorNotice } from "../components/page.js";
+import { ErrorNotice, Shape } from "../components/page.js";
+import { renderShare } from "../components/summaries.js";
 import { read, useKeySearch, useLoad } from "../core/api.js";
-import { html, useState } from "../core/html.js";
+import { toSummaryRow } from "../core/health.js";
+import { html, useMemo, useState } from "../core/html.js";
 import { keyLink, link, navigate } from "../core/router.js";
+import { findNearest } from "../forms/similar.js";
 
 const MAX_RESULTS = 10;
 const MAX_ACTIONS = 3;
@@ -13,11 +16,21 @@ const toResult = (kind, name, address) => ({ kind, name, run: () => navigate(add
 
 async function readCatalog(signal) {
   // Unlike the list of the catalog, the summaries have no sidecars.
-  const [services, nodes] = await Promise.all([read("internal/ui/service-health", signal), read("catalog/nodes", signal)]);
-  return [
-    ...services.Services.map(({ Name }) => toResult("Service", Name, () => link("services", Name))),
-    ...nodes.map(({ Node }) => toResult("Node", Node, () => link("nodes", Node))),
-  ];
+  const [{ Services }, { Nodes }] = await Promise.all(["service", "node"].map((kind) => read(`internal/ui/${kind}-health`, signal)));
+  const convert = (kind, page) => (summary) => ({ ...toResult(kind, summary.Name, () => link(page, summary.Name)), summary });
+  return [...Services.map(convert("Service", "services")), ...Nodes.map(convert("Node", "nodes"))];
+}
+
+/** Return the services and nodes whose name is most similar to the text, unless a name contains it. */
+function findMisspelt(catalog, text) {
+  const names = catalog.map(({ name }) => name);
+  const nearest = names.some((name) => name.toLowerCase().includes(text)) ? undefined : findNearest(names, text);
+  return catalog.filter(({ name }) => name === nearest);
+}
+
+function State({ summary }) {
+  const row = toSummaryRow(summary);
+  return row.problem && html`<span class="state"><${Shape} state=${row.state} /> ${renderShare(row)}</span>`;
 }
 
 /** Return the results that contain the text: those that start with it first, and among them the shortest. */
@@ -51,7 +64,8 @@ function useResults(text) {
   const matches = keys.data?.text === text ? (keys.data.Matches ?? []) : [];
   const keyResults = matches.map(({ Key, InName }) => toResult(InName ? "Key" : "Value of key", Key, () => keyLink(Key)));
   const inValues = keyResults.filter(({ kind }) => kind !== "Key");
-  const found = text ? [...rank([...(catalog.data ?? []), ...keyResults], text), ...inValues] : [];
+  const misspelt = useMemo(() => findMisspelt(catalog.data ?? [], text), [catalog.data, text]);
+  const found = text ? [...rank([...(catalog.data ?? []), ...keyResults], text), ...inValues, ...misspelt] : [];
   return {
     results: [...found.slice(0, MAX_RESULTS), ...actions],
     failed: catalog.error ? catalog : keys,
@@ -75,9 +89,9 @@ export function Search() {
     setText(event.target.value);
     setCursor(0);
   }
-  const renderResult = ({ kind, name, run }, position) => html`
+  const renderResult = ({ kind, name, summary, run }, position) => html`
     <div id="result-${position}" role="option" aria-selected=${position === cursor} onClick=${() => attempt(run)}>
-      <span class="cut">${name}</span><span class="end quiet">${kind}</span>
+      <span class="cut">${name}</span>${summary && html`<${State} summary=${summary} />`}<span class="end quiet">${kind}</span>
     </div>`;
   return html`
     <${Dialog} title="Find a service, node or key" kind="search">
