@@ -32,7 +32,8 @@ function KeyList({ rows, asked: { prefix, q, lease, cursor } }) {
       ? html`<${Empty} text=${q ? "No name contains this text." : "There are no such keys."} />`
       : html`<${Empty} text="No keys yet. Write one:" command="etcdctl put greeting hello" />`;
   return html`
-    <${List} items=${items} label="Keys" kind="etcd plain" view=${[prefix, q, lease, cursor].join()} renderRow=${renderRow}>
+    <${List} items=${items} label="Keys" kind="etcd plain" view=${[prefix, q, lease, cursor].join()} renderRow=${renderRow}
+      headings=${{ name: "Name", size: "Size", revision: "Last change" }}>
       ${empty}
     <//>`;
 }

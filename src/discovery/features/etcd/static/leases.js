@@ -21,7 +21,8 @@ export function Leases({ params }) {
     <//>
     <${Views} current="leases" />
     <${List} items=${Rows.map((row) => ({ ...row, key: row.ID }))} label="Leases" kind="etcd plain" view=${cursor}
-      renderRow=${renderRow}>
+      renderRow=${renderRow}
+      headings=${{ name: "Lease", total: "Keys", time: "Time" }}>
       <${Empty} text="Create one that lasts a minute:" command="etcdctl lease grant 60" />
     <//>
     <${Paging} cursor=${cursor} next=${Cursor} />`;

@@ -80,7 +80,8 @@ export default function Changes({ params }) {
         ${cursor && html`<a class="link" href=${withParams({ cursor: "" })}>Newest changes</a>`}
         ${page.More && html`<a class="link" href=${withParams({ cursor: page.Cursor })}>Older changes</a>`}
       </div>
-      <${List} items=${page.items} label="Changes" kind="plain" view=${`${target} ${page.Rows[0]?.Time}`} renderRow=${renderRow}>
+      <${List} items=${page.items} label="Changes" kind="plain" view=${`${target} ${page.Rows[0]?.Time}`} renderRow=${renderRow}
+        headings=${{ name: "Object", action: "Change", author: "Author", time: "Time" }}>
         <${Empty} text="No change is recorded that this token may read." />
       <//>`;
   }

@@ -67,7 +67,8 @@ export default function Ranges({ cluster, params }) {
         <p>${describeTotals(list)}${list.Draining.length > 0 && ` Drained: ${listNames(list.Draining)}.`}</p>
         <${FilterInput} label="Filter by key, server or state" />
       </div>
-      <${List} items=${listRows(list, filter)} label="Ranges" kind="range" view=${filter} renderRow=${renderRow}>
+      <${List} items=${listRows(list, filter)} label="Ranges" kind="range" view=${filter} renderRow=${renderRow}
+        headings=${{ shape: "", name: "Range", size: "Size", replicas: "Replicas" }}>
         <${Empty} text=${filter ? "No range matches the filter." : "The first range is being created."} />
       <//>`;
   }

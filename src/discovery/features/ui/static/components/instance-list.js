@@ -7,6 +7,8 @@ import { CopyButton } from "./dialog.js";
 import { List } from "./list.js";
 import { Age, Empty, Shape } from "./page.js";
 
+const HEADINGS = { address: "Address", checks: "Checks", version: "Version", age: "Since" };
+
 /** Return the rows for one state: a heading, and the instances with each output followed by that output. */
 function listGroup(instances, state) {
   const members = instances.filter((instance) => instance.state === state);
@@ -48,7 +50,8 @@ function renderRow(row, isOnNode) {
 export function InstanceList({ instances, isOnNode, ...props }) {
   const items = useMemo(() => STATES.flatMap((state) => listGroup(instances, state)), [instances]);
   return html`
-    <${List} items=${items} label="Instances" kind="instance" renderRow=${(row) => renderRow(row, isOnNode)} ...${props}>
+    <${List} items=${items} label="Instances" kind="instance" renderRow=${(row) => renderRow(row, isOnNode)} ...${props}
+      headings=${{ select: "", shape: "", name: "Instance", owner: isOnNode ? "Service" : "Node", ...HEADINGS }}>
       <${Empty} text="There are no instances to show." needs="service:read" />
     <//>`;
 }

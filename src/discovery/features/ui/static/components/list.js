@@ -2,6 +2,7 @@
 import { checkOutput } from "../core/health.js";
 import { classes, html, useLayoutEffect, useMemo, useRef, useState, useStore } from "../core/html.js";
 import { isIdle, route, setParams, useKeys } from "../core/router.js";
+import { readOnlyReason } from "./actions.js";
 import { copy, showText } from "./dialog.js";
 
 /**
@@ -113,18 +114,27 @@ function Row({ item, position, total, kind, isCurrent, isNew, selection, renderR
     </div>`;
 }
 
+/** Screen readers get the rows as items of a list, whose text needs no headings. */
+function Headings({ kind, headings }) {
+  const isReadOnly = useStore(readOnlyReason);
+  const columns = Object.entries(headings).filter(([name]) => name !== "actions" || !isReadOnly);
+  const cells = columns.map(([name, text]) => html`<span class="${name} cut">${text}</span>`);
+  return html`<div class="headings ${kind}" aria-hidden="true">${cells}</div>`;
+}
+
 /**
  * @param {object} props
  * @param {Item[]} props.items
  * @param {string} props.label
  * @param {string} props.kind Class name of the rows.
  * @param {(item: any) => any} props.renderRow
+ * @param {Record<string, string>} [props.headings] Heading of each column, by a class name that its cells may have too.
  * @param {string} [props.view] Filter and order that the user has chosen. If it changes, the rows move at once.
  * @param {boolean} [props.isPartial] More items are loading.
  * @param {ReturnType<typeof useSelection>} [props.selection]
  * @param {any} [props.children] Content for an empty list.
  */
-export function List({ items: latest, label, kind, renderRow, view, isPartial, selection, children }) {
+export function List({ items: latest, label, kind, renderRow, headings, view, isPartial, selection, children }) {
   const container = useRef(null);
   const items = useSteadyOrder(latest, view);
   const positions = useVisiblePositions(container, items.length);
@@ -146,6 +156,7 @@ export function List({ items: latest, label, kind, renderRow, view, isPartial, s
       isNew=${!knownKeys.has(items[position].key)} ...${shared} />`;
   return html`
     <div class="list scroll ${kind}-list" tabindex="0">
+      ${headings && items.length > 0 && html`<${Headings} kind=${kind} headings=${headings} />`}
       <div ref=${container} class="rows" role="list" aria-label=${label} style=${{ "--total": items.length }}>
         ${positions.map(renderPosition)}
       </div>

@@ -73,6 +73,7 @@ function Numbers({ servers, members, hasAllMembers }) {
 export function Servers({ cluster }) {
   const items = cluster.servers.toSorted((a, b) => b.isLeader - a.isLeader || compareStates(a, b) || a.id.localeCompare(b.id));
   return html`
-    <${List} items=${items} label="Servers" kind="server" renderRow=${(server) => renderRow(server, cluster.leader)} />
+    <${List} items=${items} label="Servers" kind="server" renderRow=${(server) => renderRow(server, cluster.leader)}
+      headings=${{ shape: "", name: "Server", role: "Role", address: "Address", position: cluster.leader && "Log" }} />
     <${cluster.leader ? Numbers : RecoveryAdvice} ...${cluster} />`;
 }

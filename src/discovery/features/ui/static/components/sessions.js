@@ -43,6 +43,7 @@ export function Sessions({ node }) {
   const renderList = (sessions) => html`
     <${ErrorNotice} query=${locks} />
     <${List} items=${(sessions ?? []).flatMap(toItems)} label="Sessions" kind="plain"
+      headings=${{ name: "Session", node: "Node", locks: "Locks", actions: "" }}
       renderRow=${(session) => renderRow(session, heldKeys(locks.data, session))}>
       <${Empty} text="There are no sessions, so no locks are held." needs="session:read" />
     <//>`;

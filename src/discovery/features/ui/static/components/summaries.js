@@ -71,9 +71,11 @@ export function SummaryList({ rows, omitted = 0, params, kind, filterLabel, rend
   const { items, tabs } = useMemo(() => applyView(rows, view, omitted), [rows, viewKey]);
   const isWaiting = omitted > 0 && !suitsFirstRows(params);
   const selection = useSelection(isWaiting ? [] : items);
+  const reason = `Problem or ${kind === "node" ? "address" : "tags"}`;
+  const headings = { shape: "", name: capitalize(kind), comb: "Instances", count: "Health", reason, age: "Since" };
   const list = html`
     <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey} isPartial=${omitted > 0}
-      selection=${selection} renderRow=${renderRow}>
+      selection=${selection} renderRow=${renderRow} headings=${headings}>
       ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
     <//>`;
   return html`

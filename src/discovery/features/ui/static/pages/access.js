@@ -72,7 +72,8 @@ function AccessView({ tab, id, rows, filter }) {
       <${Tabs} tabs=${TABS} current=${tab} href=${(other) => link("acls", other)}>
         <${FilterInput} label="Filter by name or policy" />
       <//>
-      <${List} items=${items} label=${tab} kind="plain" view=${filter} renderRow=${renderRow}>
+      <${List} items=${items} label=${tab} kind="plain" view=${filter} renderRow=${renderRow}
+        headings=${{ name: capitalize(kind), grants: kind === "policy" ? "Description" : "Permissions", id: "ID" }}>
         <${Empty} text="There are no ${tab} to show." />
       <//>
     <//>`;

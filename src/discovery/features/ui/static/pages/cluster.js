@@ -50,7 +50,8 @@ function Members({ members, hasAllMembers }) {
   const remark = "Of other datacenters, an agent knows at most the servers. The page Nodes shows the clients too.";
   return html`
     ${!hasAllMembers && html`<${Empty} text=${remark} />`}
-    <${List} items=${items} label="Members" kind="plain" renderRow=${renderRow} />`;
+    <${List} items=${items} label="Members" kind="plain" renderRow=${renderRow}
+      headings=${{ shape: "", name: "Member", state: "State", address: "Address and release" }} />`;
 }
 
 /** Return one row for each key of each pool. The keyring endpoint fails without encryption. */
@@ -71,7 +72,8 @@ async function readGossipKeys(signal) {
 function GossipKeys() {
   const renderRow = ({ id, use }) => html`<code class="name">${id}</code><span class="cut quiet">${use}</span>`;
   const renderList = (items) => html`
-    <${List} items=${items} label="Gossip keys" kind="plain" renderRow=${renderRow}>
+    <${List} items=${items} label="Gossip keys" kind="plain" renderRow=${renderRow}
+      headings=${{ name: "Key", use: "Use" }}>
       <${Empty} text="Gossip is not encrypted. Create a key for the setting “encrypt”:" command="discovery keygen" />
     <//>`;
   // Listing the keys queries all members, so it is not repeated.

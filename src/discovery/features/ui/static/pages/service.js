@@ -118,7 +118,8 @@ function LabelList({ name, instances }) {
     <span class="quiet">${label.key.startsWith("tag:") ? "Tag" : "Metadata"}</span>
     <span class="cut quiet">${describeUse(label)}</span>`;
   return html`
-    <${List} items=${labels} label="Tags and metadata" kind="plain" renderRow=${renderRow}>
+    <${List} items=${labels} label="Tags and metadata" kind="plain" renderRow=${renderRow}
+      headings=${{ name: "Value", kind: "Kind", use: "Use" }}>
       <${Empty} text="No instance has tags or metadata." />
     <//>`;
 }
