@@ -42,6 +42,7 @@ def test_empty_list_without_token_claims_nothing(tab: Tab, protected: Agent) -> 
 def test_mesh_and_etcd_without_token_claim_nothing(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/intentions")
     expect(tab.sentence).to_have_text("There are no intentions to show.")
+    tab.expect_text("Without a match, the default policy denies the connection.")
     tab.expected_failures = ["403"]
     tab.press("g", "e")
     tab.expect_text("This page needs acl:write.", "etcd { enabled = true }")

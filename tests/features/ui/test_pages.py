@@ -19,7 +19,7 @@ _PAGES = {
     "nodes/web-01/lock-sessions": "jobs/export/lock",
     "kv/jobs/export/lock/edit": "Locked by nightly export on web-01",
     "overview/server-status": "server-1 leads. No server may fail without harm.",
-    "intentions": "checkout may connect to payments",
+    "intentions": "checkoutAllowpayments",
     "settings": "Theme",
 }
 
@@ -87,7 +87,7 @@ def test_addresses_of_consul_open_their_pages(tab: Tab, shop: Agent) -> None:
         "#/dc1/services/cart": "cart: all 10 instances are passing.",
         "_default/~default/dc1/services/cart/topology": "There is no proxy of cart to show.",
         "dc1/services/cart/web-02/cart-2": "cart-2 on web-02 is passing.",
-        "dc1/services/payments/intentions": "checkout may connect",
+        "dc1/services/payments/intentions": "checkoutAllowpayments",
         "dc1/services/payments/tags": "publicTag",
         "dc1/nodes/db-03/round-trip-time": "Agent not live or unreachable",
         "dc1/nodes/db-03/service-instances": "ledger-db-3",

@@ -1,13 +1,15 @@
 /** @file List of intentions, with the actions on them. */
 import { cli, confirmAction, shell } from "../../ui/static/actions/confirm.js";
-import { send, useWatch } from "../../ui/static/core/api.js";
+import { read, send, useLoad, useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
-import { html } from "../../ui/static/core/html.js";
+import { html, loadStyle } from "../../ui/static/core/html.js";
 import { Actions, rule } from "../../ui/static/components/actions.js";
 import { List } from "../../ui/static/components/list.js";
 import { Empty, Loaded } from "../../ui/static/components/page.js";
 import { describeRule } from "./http-rules.js";
 import { describeLostIds, fullDestination, fullSource, listSiblings, needsEntry, removeIntention } from "./intention-writes.js";
+
+await loadStyle(import.meta.resolve("./intentions.css"));
 
 const displayName = (name) => (name === "*" ? "All services" : name);
 
@@ -43,17 +45,22 @@ function renderRow(item) {
     { label: "Edit", run: () => editIntention(item) },
     { label: "Delete", run: () => deleteIntention(item) },
   ];
-  const effect =
-    { allow: "may connect to", deny: "may not connect to" }[Action] ?? `has ${count(Permissions?.length, "HTTP rule")} for`;
+  const decision = { allow: "Allow", deny: "Deny" }[Action] ?? count(Permissions?.length, "HTTP rule");
+  const [source, destination] = [fullSource, fullDestination].map((side) => displayName(side(item.intention)));
   const remark = [Description, ...(Permissions?.map(describeRule) ?? [])].filter(Boolean);
   return html`
-    <span class="name cut">
-      ${displayName(fullSource(item.intention)) + describeOrigin(item.intention)}
-      <span class=${Action === "deny" ? "bold" : "quiet"}> ${effect} </span>
-      ${displayName(fullDestination(item.intention))}
-    </span>
-    <span class="cut quiet" title=${remark.join("\n")}>${remark.join("; ")}</span>
+    <span class="name cut" title=${item.key}>${source + describeOrigin(item.intention)}</span>
+    <span class="decision ${Action === "deny" ? "critical" : ""}">${decision}</span>
+    <span class="cut" title=${item.key}>${destination}</span>
+    <span class="remark cut quiet" title=${remark.join("\n")}>${remark.join("; ")}</span>
     <${Actions} actions=${actions} needs=${[rule("intention", DestinationName)]} />`;
+}
+
+/** Sentence about connections that no intention matches. */
+export function DefaultPolicy() {
+  const { data } = useLoad("permissions", (signal) => read("internal/ui/permissions", signal));
+  const verb = data ? html`<b>${data.ConnectsByDefault ? "allows" : "denies"}</b> the connection` : "decides";
+  return html`Without a match, the default policy ${verb}.`;
 }
 
 export function IntentionList({ intentions, view }) {
@@ -62,7 +69,8 @@ export function IntentionList({ intentions, view }) {
     key: `${fullSource(intention)}${describeOrigin(intention)} to ${fullDestination(intention)}`,
   }));
   return html`
-    <${List} items=${items} label="Intentions" kind="plain" view=${view} renderRow=${renderRow}>
+    <${List} items=${items} label="Intentions" kind="intention" view=${view} renderRow=${renderRow}
+      headings=${{ name: "Source", decision: "Decision", destination: "Destination", remark: "Description and rules" }}>
       <${Empty} text="There are no intentions to show. Create one:" command=${cli("intention create", "web db")}
         needs="intention:read" />
     <//>`;
@@ -72,6 +80,7 @@ export default function ServiceIntentions({ name }) {
   const applies = ({ SourceName, DestinationName }) =>
     [SourceName, DestinationName].some((side) => side === name || side === "*");
   return html`
+    <p class="off quiet">The first intention that matches applies. <${DefaultPolicy} /></p>
     <${Loaded} query=${useWatch("connect/intentions", { isSecondary: true })} isPart>
       ${(intentions) => html`<${IntentionList} intentions=${intentions.filter(applies)} />`}
     <//>`;

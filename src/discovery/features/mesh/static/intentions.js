@@ -1,6 +1,6 @@
 /** @file Intentions: which services may connect. */
 import { Actions } from "../../ui/static/components/actions.js";
-import { createIntention, IntentionList } from "./intention-list.js";
+import { createIntention, DefaultPolicy, IntentionList } from "./intention-list.js";
 import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
@@ -33,7 +33,7 @@ export default function Intentions({ params }) {
     return html`
       <${Headline} title="Intentions" text=${sentence}
         actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}>
-        The first one that matches applies. Without a match, the default policy does.${scope.some(Boolean) && scopeNotice}
+        The first one that matches applies. <${DefaultPolicy} />${scope.some(Boolean) && scopeNotice}
       <//>
       <${Tabs} tabs=${[...tabs, { id: "config", label: "Configuration" }]} current=${access}
         href=${(id) => (id === "config" ? link(id) : withParams({ access: id }))}>
