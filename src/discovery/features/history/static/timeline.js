@@ -101,7 +101,8 @@ function TimelineView({ filter, sidecars, params }) {
   const at = timeline && requested >= timeline.from && requested < timeline.to ? requested : Number.NaN;
   // A timeline that ends now would move when its first moment has been selected.
   const endFor = (time) => until || (time < timeline.from + 60 * SECOND && timeline.to);
-  const select = (time) => setParams({ period, at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
+  const select = (time) =>
+    setParams({ period, at: time && encodeTime(time), until: time && endFor(time) && encodeTime(endFor(time)) });
   const renderPeriod = (id) => html`
     <button aria-pressed=${id === period} onClick=${() => setParams({ period: id, until: "" })}>
       ${capitalize(id)}

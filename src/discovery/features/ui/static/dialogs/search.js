@@ -16,7 +16,9 @@ const toResult = (kind, name, address) => ({ kind, name, run: () => navigate(add
 
 async function readCatalog(signal) {
   // Unlike the list of the catalog, the summaries have no sidecars.
-  const [{ Services }, { Nodes }] = await Promise.all(["service", "node"].map((kind) => read(`internal/ui/${kind}-health`, signal)));
+  const [{ Services }, { Nodes }] = await Promise.all(
+    ["service", "node"].map((kind) => read(`internal/ui/${kind}-health`, signal)),
+  );
   const convert = (kind, page) => (summary) => ({ ...toResult(kind, summary.Name, () => link(page, summary.Name)), summary });
   return [...Services.map(convert("Service", "services")), ...Nodes.map(convert("Node", "nodes"))];
 }
