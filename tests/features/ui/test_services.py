@@ -35,7 +35,9 @@ def test_service_without_healthy_instance_and_failed_node_check_come_first(tab: 
         tab.open(server, "dc1/services")
         expect(tab.sentence).to_contain_text("payments is down. 2 services are degraded. Node web-03 failed a check at")
         tab.expect_text("web-03 reports “98% used”, which affects cart and api.")
-        expect(tab.rows).to_contain_text(["paymentsDown, 0 of 2 healthyrefused", "cart2 of 3 criticalslow", "Node web-03: 98% used"])
+        expect(tab.rows).to_contain_text(
+            ["paymentsDown, 0 of 2 healthyrefused", "cart2 of 3 criticalslow", "Node web-03: 98% used"]
+        )
         tab.check_accessibility()
         tab.press("g", "n")
         expect(tab.rows).to_contain_text(["web-032 of 2 critical98% used", "web-02", "web-011 of 3 criticalpayments: refused"])

@@ -72,7 +72,9 @@ def _read_report(client: Client) -> _Json:
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
-        unknown.append('The token may not read all services and nodes. Use one with "read" for service_prefix "" and node_prefix "".')
+        unknown.append(
+            'The token may not read all services and nodes. Use one with "read" for service_prefix "" and node_prefix "".'
+        )
     rows = health.get("Services", [])
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
@@ -184,7 +186,9 @@ def _format_cluster(cluster: _Json) -> str:
         return f"Cluster: {cluster['Leader']} leads. The health of the servers needs operator:read."
     unhealthy, total = cluster["UnhealthyServers"], cluster["Servers"]
     servers = f"{total - len(unhealthy)} of {total}" + (f" (not {_format_names(unhealthy)})" if unhealthy else "")
-    return f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."
+    return (
+        f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."
+    )
 
 
 def _format_cause(service: _Json) -> str:
@@ -232,7 +236,7 @@ STATUS: Final = Action(
         FORMAT,
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
-    "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is down, "
-    "3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an error, "
+    "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
+    "down, 3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an error, "
     "without a leader, or if the token may not read all services and nodes.",
 )

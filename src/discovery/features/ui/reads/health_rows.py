@@ -336,7 +336,9 @@ class ServiceRowCache(RowCache):
             self._mesh_topics[name] = tuple(topics)
         if kind is None:
             return None
-        return totals.build_row(name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None, **totals.rate_service())
+        return totals.build_row(
+            name=name, kind=kind, tags=sorted(tags) or None, meta=sorted(meta) or None, **totals.rate_service()
+        )
 
 
 class NodeRowCache(RowCache):
