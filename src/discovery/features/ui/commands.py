@@ -237,6 +237,6 @@ STATUS: Final = Action(
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down, 3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an error, "
-    "without a leader, or if the token may not read all services and nodes.",
+    "down, 3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an "
+    "error, without a leader, or if the token may not read all services and nodes.",
 )
