@@ -12,14 +12,14 @@ from .browser import ROOT, Tab
 from .example import TIMEOUT_OUTPUT
 
 _PAGES = {
-    "services": "3 services are critical.",
+    "services": "3 services are degraded.",
     "services/payments?selected=web-03%2Fpayments-3": "1 selected",
     "services/payments/instances/web-03/payments-3": TIMEOUT_OUTPUT,
     "nodes": "Node db-03 stopped answering",
     "nodes/web-01/lock-sessions": "jobs/export/lock",
     "kv/jobs/export/lock/edit": "Locked by nightly export on web-01",
     "overview/server-status": "server-1 leads. No server may fail without harm.",
-    "intentions": "checkout may connect to payments",
+    "intentions": "checkoutAllowpayments",
     "settings": "Theme",
 }
 
@@ -44,8 +44,8 @@ def test_phone_shows_what_is_down_since_when_and_why(tab: Tab, shop: Agent) -> N
     tab.page.set_viewport_size({"width": 390, "height": 844})
     tab.page.add_init_script("const now = Date.now; Date.now = () => now() + 5 * 86400e3;")
     tab.open(shop, "")
-    expect(tab.sentence).to_have_text(re.compile(r"3 services are critical\. Node db-03 stopped answering at \d\d:\d\d\."))
-    reasons = ["db-03 does not answer", "/health: 503, no connection", "/health: no answer in time", "Heap 91 %", "Rolling out"]
+    expect(tab.sentence).to_have_text(re.compile(r"3 services are degraded\. Node db-03 stopped answering at \d\d:\d\d\."))
+    reasons = ["/health: 503, no connection", "db-03 does not answer", "/health: no answer in time", "Heap 91 %", "Rolling out"]
     expect(tab.rows).to_contain_text(reasons)
     expect(tab.rows.nth(2)).to_be_in_viewport()
     expect(tab.rows.nth(2)).to_have_text(re.compile(r"payments.*3 of 12 critical.*\d (s|min)$"))
@@ -87,7 +87,7 @@ def test_addresses_of_consul_open_their_pages(tab: Tab, shop: Agent) -> None:
         "#/dc1/services/cart": "cart: all 10 instances are passing.",
         "_default/~default/dc1/services/cart/topology": "There is no proxy of cart to show.",
         "dc1/services/cart/web-02/cart-2": "cart-2 on web-02 is passing.",
-        "dc1/services/payments/intentions": "checkout may connect",
+        "dc1/services/payments/intentions": "checkoutAllowpayments",
         "dc1/services/payments/tags": "publicTag",
         "dc1/nodes/db-03/round-trip-time": "Agent not live or unreachable",
         "dc1/nodes/db-03/service-instances": "ledger-db-3",
@@ -104,11 +104,13 @@ def test_search_finds_services_keys_and_actions(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/settings")
     tab.press("/", *"ledger")
     options = tab.dialog.get_by_role("option")
-    expect(options).to_contain_text(["ledgerService", "ledger-dbService", "app/ledger/poolKey", "deregister ledger-1"])
+    services = ["ledger 2 of 6 criticalService", "ledger-db 1 of 3 criticalService"]
+    expect(options).to_contain_text([*services, "app/ledger/poolKey", "deregister ledger-1"])
     tab.check_accessibility()
     tab.press("ArrowDown", "Enter")
     expect(tab.sentence).to_contain_text("ledger-db: 1 of 3")
-    tab.press("/")
+    tab.press("f", "Control+k", *"chekout")
+    expect(options).to_have_text(["checkoutService"])
     tab.write("deregister payments-3")
     expect(options).to_have_text(["deregister payments-3 on web-03Action"])
     tab.press("Enter")

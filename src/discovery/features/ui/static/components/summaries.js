@@ -1,6 +1,6 @@
 /** @file List of services or nodes with their health. */
 import { capitalize, count, number } from "../core/format.js";
-import { compareStates, filterRows, hasFailedNode, PROBLEMS, shortReason, stateWords } from "../core/health.js";
+import { compareImpact, filterRows, isDown, PROBLEMS, stateWords, summaryReason } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { setParams, withParams } from "../core/router.js";
 import { SelectionBar } from "./actions.js";
@@ -9,22 +9,30 @@ import { Age, Columns, Comb, Empty, FilterInput, Imported, Loading, Shape, Tabs 
 
 /** Rows arrive sorted by name, and sorting is stable. */
 const ORDERS = new Map([
-  ["status", (a, b) => compareStates(a, b) || Number(hasFailedNode(b)) - Number(hasFailedNode(a))],
+  ["status", compareImpact],
   ["name", () => 0],
   ["change", (a, b) => (Date.parse(b.since) || 0) - (Date.parse(a.since) || 0)],
   ["size", (a, b) => b.total - a.total],
 ]);
 
+/** Return "2 of 6 critical", or nothing if no instance has the state of the row. */
+export function renderShare(row) {
+  const { state, counts, total } = row;
+  if (isDown(row)) return html`<b class="critical down">Down</b>, 0 of ${number(total)} healthy`;
+  if (state === "passing" || !counts[state]) return null;
+  return html`<b class=${state}>${number(counts[state])} of ${number(total)}</b> ${stateWords(state)}`;
+}
+
 /** Return the cells of a row. `remark` is shown if there is no problem. */
-export function renderSummary({ key, state, counts, total, problem, since }, href, remark) {
+export function renderSummary(row, href, remark) {
+  const { key, state, counts, total, problem, since } = row;
   const isWell = state === "passing";
-  const share = html`<b class=${state}>${number(counts[state])} of ${number(total)}</b> ${stateWords(state)}`;
   return html`
     <${Shape} state=${state} />
     <a class="name cut ${isWell ? "" : "bold"}" href=${href} title=${key}>${key}</a>
     <${Comb} counts=${counts} total=${total} />
-    <span class="count cut ${isWell ? "quiet" : ""}">${isWell || !counts[state] ? count(total, "instance") : share}</span>
-    <span class="reason cut ${isWell ? "quiet" : ""}">${problem ? shortReason(problem) : remark}</span>
+    <span class="count cut ${isWell ? "quiet" : ""}">${renderShare(row) ?? count(total, "instance")}</span>
+    <span class="reason cut ${isWell ? "quiet" : ""}">${problem ? summaryReason(row) : remark}</span>
     ${!isWell && html`<${Age} since=${since} />`}`;
 }
 
@@ -63,9 +71,11 @@ export function SummaryList({ rows, omitted = 0, params, kind, filterLabel, rend
   const { items, tabs } = useMemo(() => applyView(rows, view, omitted), [rows, viewKey]);
   const isWaiting = omitted > 0 && !suitsFirstRows(params);
   const selection = useSelection(isWaiting ? [] : items);
+  const reason = `Problem or ${kind === "node" ? "address" : "tags"}`;
+  const headings = { shape: "", name: capitalize(kind), comb: "Instances", count: "Health", reason, age: "Since" };
   const list = html`
     <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey} isPartial=${omitted > 0}
-      selection=${selection} renderRow=${renderRow}>
+      selection=${selection} renderRow=${renderRow} headings=${headings}>
       ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
     <//>`;
   return html`
