@@ -1,5 +1,5 @@
-# Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
-# Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
+# Configuration of Prometheus. "discovery init" writes it, with the alert rules, token and certificates that it names.
+# Paths are relative to this file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

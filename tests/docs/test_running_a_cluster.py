@@ -54,7 +54,11 @@ RESULTS = {
         if curl --cacert "$CONSUL_CACERT" "$CONSUL_HTTP_ADDR/v1/status/leader"; then exit 1; fi
     """,
     "Open it over HTTPS": "expect_in_browser consul",
-    "Fetch a scheduled backup": "expect_scraped_since 0; cp -r operator/tls ../former",
+    "Fetch a scheduled backup": """
+        expect_scraped_since 0
+        curl -s localhost:9090/api/v1/rules | jq -e '.data.groups | length == 2'
+        cp -r operator/tls ../former
+    """,
     "Renew": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
     "Change the authority": """
         changed_at=$(date +%s.%N)

@@ -5,9 +5,11 @@
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 
 HTTPS_PORT: Final = 8501
+_MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
 _PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
 
 
@@ -122,8 +124,8 @@ _WAN: Final = """
 retry_join_wan = {servers}
 """
 _PROMETHEUS: Final = """\
-# Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
-# Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
+# Configuration of Prometheus. "discovery init" writes it, with the alert rules, token and certificates that it names.
+# Paths are relative to this file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -212,6 +214,11 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_to
 def format_prometheus(cluster: Cluster) -> str:
     """Return a configuration of Prometheus that scrapes the servers. Client agents listen only on loopback."""
     return _PROMETHEUS.format(targets=json.dumps([format_https_address(host) for host in cluster.servers]))
+
+
+def read_monitoring_files() -> dict[str, bytes]:
+    """Return the alert rules and the dashboard by their file names."""
+    return {name: (_MONITORING_FOLDER / name).read_bytes() for name in ("agent-alerts.yml", "raft-alerts.yml", "dashboard.json")}
 
 
 def format_https_address(host: str) -> str:

@@ -101,6 +101,16 @@ def test_servers_and_clients_have_the_recommended_settings() -> None:
     assert "0.0.0.0" not in Path("client/client.hcl").read_text()
 
 
+def test_prometheus_gets_the_tested_rules_and_the_dashboard() -> None:
+    assert INIT(SERVERS) == 0
+    (pattern,) = yaml.safe_load(Path("prometheus/prometheus.yml").read_text())["rule_files"]
+    tested = Path(__file__).parents[3] / "monitoring"
+    rules = {path.name for path in Path("prometheus").glob(pattern)}
+    assert rules == set(yaml.safe_load((tested / "alert-tests.yml").read_text())["rule_files"])
+    for name in (*rules, "dashboard.json"):
+        assert Path("prometheus", name).read_bytes() == (tested / name).read_bytes()
+
+
 def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
     assert INIT(["FD00:0::11"]) == 0
     assert load_fragments(paths=[Path("fd00::11")]).options.bind_addr == "fd00::11"

@@ -42,7 +42,14 @@ from discovery.cli.cluster_tokens import HostToken, create_missing, read_token
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.recommended import Cluster, format_configuration, format_https_address, format_prometheus, format_secrets
+from discovery.cli.recommended import (
+    Cluster,
+    format_configuration,
+    format_https_address,
+    format_prometheus,
+    format_secrets,
+    read_monitoring_files,
+)
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
@@ -83,6 +90,7 @@ _NEXT_STEPS: Final = """\
 
       https://{address}/ui/
 
+==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
 
@@ -147,6 +155,7 @@ def _init(args: Arguments) -> None:
     environment = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0]), operator=operator)
     settings[Path(operator, "env.sh")] = environment.encode()
     settings[Path(prometheus, "prometheus.yml")] = format_prometheus(cluster).encode()
+    settings |= {Path(prometheus, name): data for name, data in read_monitoring_files().items()}
 
     new = {path: data for path, data in (files | settings).items() if not os.path.lexists(path)}
     different = [path for path, data in settings.items() if path not in new and read_file(str(path), "Error comparing") != data]
@@ -379,7 +388,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
-        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job to your prometheus.yml)",
+        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job and the rules to yours)",
     }
     lines = ["==> Copy the content of each folder:" if changed else "==> No file was written.", ""]
     if changed:
@@ -391,6 +400,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     steps = _NEXT_STEPS.format(
         program=program_name(),
         operator=_OPERATOR + cluster.suffix,
+        prometheus=_PROMETHEUS + cluster.suffix,
         config_dir=cluster.config_dir,
         backup_dir=cluster.backup_dir,
         server=cluster.servers[0],

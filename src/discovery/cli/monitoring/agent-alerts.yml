@@ -1,0 +1,222 @@
+# Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
+# Gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
+groups:
+- name: discovery.rules
+  rules:
+  - alert: DiscoveryAgentDown
+    expr: up{job="discovery"} == 0
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: Prometheus cannot read the metrics of the agent
+      description: Start the agent. If it runs, check the address and the token of Prometheus.
+  - alert: DiscoveryAgentRestarting
+    expr: changes(process_start_time_seconds{job="discovery"}[15m]) > 2
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent has restarted more than twice in 15 minutes
+      description: Read the last log lines before a restart, and check the memory limit.
+  - alert: DiscoveryCommitsStalled
+    expr: '{__name__=~"consul_(.+_)?raft_commit_stalled_seconds"} > 0'
+    for: 30s
+    labels:
+      severity: critical
+    annotations:
+      summary: The leader commits no writes although its followers reply
+      description: Check the disks and logs of the followers that "discovery doctor" names.
+  - alert: DiscoveryStateDiffers
+    expr: '{__name__=~"consul_(.+_)?state_differing_servers"} > 0'
+    labels:
+      severity: critical
+    annotations:
+      summary: Servers have different data at the same index
+      description: Run "discovery operator state compare", which names the server and the command that repairs it.
+  - alert: DiscoveryPrimaryReplaced
+    expr: '{__name__=~"consul_(.+_)?replication_primary_replaced"} > 0'
+    labels:
+      severity: critical
+    annotations:
+      summary: The primary datacenter is another cluster or an empty one, so this datacenter copies nothing
+      description: Run "discovery operator replication status" there, which names the ways to continue.
+  - alert: DiscoveryReplicationBehind
+    expr: '{__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
+    labels:
+      severity: warning
+    annotations:
+      summary: A secondary datacenter has not copied {{ $labels.kind }} for five minutes
+      description: Run "discovery operator replication status" there, which shows the error.
+  - alert: DiscoveryServerUnhealthy
+    expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+      == 1'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A server has failed or is behind the leader
+      description: Find it with "discovery operator autopilot state", and read its log.
+  - alert: DiscoveryNoFailureTolerance
+    expr: '{__name__=~"consul_(.+_)?autopilot_failure_tolerance"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+      == 1'
+    for: 10m
+    labels:
+      severity: critical
+    annotations:
+      summary: The failure of one more server would stop the cluster
+      description: Restart or add servers until at least three voters are healthy.
+  - alert: DiscoveryMemoryLow
+    expr: 'process_resident_memory_bytes / on (job, instance) {__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} > 0.7'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent uses more than 70% of its memory
+      description: Delete data, or give all servers more memory.
+  - alert: DiscoveryDiskFilling
+    expr: '{__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Less than 1 GiB is free on the disk of a server
+      description: Free space on the disk with data_dir, or enlarge it.
+  - alert: DiscoveryDiskFull
+    expr: '{__name__=~"consul_(.+_)?raft_disk_low"} == 1'
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: A server refuses writes because its disk is almost full
+      description: Free space, but delete nothing in data_dir. The server recovers by itself.
+  - alert: DiscoveryDiskSlow
+    expr: rate(consul_raft_leader_dispatchLog_sum[5m]) / rate(consul_raft_leader_dispatchLog_count[5m]) > 50
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Disk writes of the leader take more than 50 ms on average
+      description: Move data_dir to an SSD that no other program keeps busy.
+  - alert: DiscoveryAgentOverloaded
+    expr: rate(consul_runtime_loop_lag_sum[5m]) / rate(consul_runtime_loop_lag_count[5m]) > 50
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The event loop is more than 50 ms late on average
+      description: Check processor and swap. Find busy clients with "discovery monitor -log-level=debug".
+  - alert: DiscoveryRequestsFailing
+    expr: rate(consul_client_rpc_failed[5m]) / rate(consul_client_rpc[5m]) > 0.05
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: More than 5% of the calls of a client agent to servers fail
+      description: Read its log, and check its tokens and its connection to port 8300.
+  - alert: DiscoveryRequestsLimited
+    expr: rate(consul_rpc_rate_limit_exceeded[5m]) + rate(consul_client_rpc_exceeded[5m]) + rate(consul_client_http_exceeded[5m])
+      > 0
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: Clients exceed a limit for requests or connections
+      description: Find the client in the log. Correct it, or raise the value in "limits" and reload.
+  - alert: DiscoveryGossipDegraded
+    expr: '{__name__=~"consul_(.+_)?memberlist_health_score"} > 2'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent often gets no reply to its gossip probes
+      description: Check the load of the machine, and that port 8301 is open for UDP and TCP.
+  # Certificates from auto_encrypt are always short-lived, and the agent renews them.
+  - alert: DiscoveryCertificateExpiring
+    expr: '{__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 14'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A certificate expires within 14 days
+      description: Renew the certificate in the label "file", and reload the agent.
+  - alert: DiscoveryMeshRootExpiring
+    expr: '{__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: The root certificate of the mesh expires within 30 days
+      description: Rotate the root in the primary datacenter.
+  - alert: DiscoveryMeshIntermediateOverdue
+    expr: '{__name__=~"consul_(.+_)?mesh_intermediate_overdue_seconds"} > 0'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A secondary datacenter cannot renew its intermediate certificate
+      description: Check the connection to the primary datacenter and the replication token. The log of the leader has the reason.
+  - alert: DiscoveryMeshLeafOverdue
+    expr: '{__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: An agent cannot renew the certificate of a service
+      description: Check the servers, the token of the service and CSRMaxPerSecond. The log of the agent has the reason.
+  - alert: DiscoveryDescriptorsLow
+    expr: process_open_fds{job="discovery"} / process_max_fds > 0.8
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent uses more than 80% of its file descriptors
+      description: Raise the limit for open files, or find the client that leaves connections open.
+  - alert: DiscoveryHistoryStopped
+    expr: '{__name__=~"consul_(.+_)?history_stopped"} > 0'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent cannot record its history
+      description: Read the log of the agent. Check the free disk space, the file and the token.
+  - alert: DiscoveryBackupFailing
+    expr: '{__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The last backup or its command has failed
+      description: Read the log of the server, and check the backup directory and the command.
+  - alert: DiscoveryBackupOverdue
+    expr: '{__name__=~"consul_(.+_)?backup_overdue_seconds"} > 900'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A backup is more than 15 minutes late
+      description: Check that the server has a leader, and read its log.
+  - alert: DiscoveryRangeUnavailable
+    expr: '{__name__=~"consul_(.+_)?ranges_without_leader"} > 0'
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: A range has no leader, so its keys are unavailable
+      description: Start the servers that "discovery range list" shows for it.
+  - alert: DiscoveryRangeUnhealthy
+    expr: '{__name__=~"consul_(.+_)?ranges_unhealthy"} > 0'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A replica of a range has failed or is behind its leader
+      description: Find it with "discovery range list". Start its server, or add one for the replacement.
+  - alert: DiscoveryRangeFilling
+    expr: '{__name__=~"consul_(.+_)?ranges_max_size_usage"} > 0.9'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A range uses more than 90% of its size limit
+      description: Delete keys, or raise the limit with "discovery range update".
