@@ -42,7 +42,7 @@ def list_names(requirements: list[str]) -> set[str]:
     return {normalize(re.split(r"[^\w.-]", requirement)[0]) for requirement in requirements}
 
 
-@pytest.mark.parametrize("name", ["agent", "cloud", "build"])
+@pytest.mark.parametrize("name", ["agent", "cloud", "build", "docs"])
 def test_tests_use_the_versions_of_production(name: str) -> None:
     assert read_lock(name).items() <= read_lock("dev").items(), "versions differ, run scripts/lock"
 
@@ -53,6 +53,7 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
         "agent": core,
         "build": build,
         "cloud": core + EXTRAS["cloud"],
+        "docs": [requirement for requirement in EXTRAS["dev"] if requirement.startswith("mkdocs")],
         "release": EXTRAS["etcd"] + EXTRAS["mesh"] + EXTRAS["vault"],
         "dev": [*core, *build, *chain(*EXTRAS.values())],
     }
