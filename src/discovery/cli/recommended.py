@@ -1,6 +1,7 @@
 """The recommended configuration for production.
 
-`discovery init` writes these texts, also for the Helm chart. Tests compare `config/` and `monitoring/prometheus.yml` with them.
+`discovery init` writes these texts, also for the Helm chart. Tests compare them with `config/`, `monitoring/prometheus.yml`
+and the recipes in `docs/dns.md`.
 """
 
 import json
@@ -147,6 +148,31 @@ scrape_configs:
   static_configs:
   - targets: {targets}
 """
+_RESOLVERS: Final = {
+    "systemd-resolved": """\
+[Resolve]
+DNS=127.0.0.1:8600
+Domains=~{domain}
+""",
+    "dnsmasq": """\
+server=/{domain}/127.0.0.1#8600
+# Accept private addresses, also with stop-dns-rebind.
+rebind-domain-ok=/{domain}/
+""",
+    "unbound": """\
+server:
+  do-not-query-localhost: no
+  # The zone has no signatures, has private addresses, and may be below a name that unbound blocks.
+  domain-insecure: "{domain}"
+  private-domain: "{domain}"
+  local-zone: "{domain}" transparent
+  # Otherwise unbound may avoid the agent for 15 minutes after an outage.
+  infra-keep-probing: yes
+stub-zone:
+  name: "{domain}"
+  stub-addr: 127.0.0.1@8600
+""",
+}
 
 
 def format_configuration(cluster: Cluster, role: str, *, address: str = "", name: str = "") -> str:
@@ -214,6 +240,11 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_to
 def format_prometheus(cluster: Cluster) -> str:
     """Return a configuration of Prometheus that scrapes the servers. Client agents listen only on loopback."""
     return _PROMETHEUS.format(targets=json.dumps([format_https_address(host) for host in cluster.servers]))
+
+
+def format_resolver_files(cluster: Cluster) -> dict[str, str]:
+    """Return the settings with which each resolver sends the domain to the agent on its machine, by their file names."""
+    return {f"{program}.conf": text.format(domain=cluster.domain) for program, text in _RESOLVERS.items()}
 
 
 def read_monitoring_files() -> dict[str, bytes]:

@@ -111,6 +111,13 @@ def test_prometheus_gets_the_tested_rules_and_the_dashboard() -> None:
         assert Path("prometheus", name).read_bytes() == (tested / name).read_bytes()
 
 
+def test_each_agent_gets_resolver_files_for_the_domain() -> None:
+    assert INIT(["-domain=corp.test", *SERVERS]) == 0
+    for folder in (*SERVERS, "client"):
+        texts = [path.read_text() for path in Path(folder, "resolver").iterdir()]
+        assert [("corp.test" in text, "consul" in text) for text in texts] == [(True, False)] * 3
+
+
 def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
     assert INIT(["FD00:0::11"]) == 0
     assert load_fragments(paths=[Path("fd00::11")]).options.bind_addr == "fd00::11"

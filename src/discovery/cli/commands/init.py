@@ -47,6 +47,7 @@ from discovery.cli.recommended import (
     format_configuration,
     format_https_address,
     format_prometheus,
+    format_resolver_files,
     format_secrets,
     read_monitoring_files,
 )
@@ -89,6 +90,12 @@ _NEXT_STEPS: Final = """\
     Without SSH, import {operator}/{browser_file} (password: {password}) and the authority {operator}/tls/ca.pem in your browser:
 
       https://{address}/ui/
+
+==> To let all programs of a machine resolve NAME.service.{domain}, copy the file for its resolver, with mode 644, and restart it:
+
+      {config_dir}/resolver/systemd-resolved.conf  ->  /etc/systemd/resolved.conf.d/discovery.conf
+      {config_dir}/resolver/dnsmasq.conf           ->  /etc/dnsmasq.d/discovery.conf
+      {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
 
 ==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.
@@ -148,6 +155,7 @@ def _init(args: Arguments) -> None:
         files |= create_tls_files(cluster, authority, host, role, args.number("days"))
         files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
+        settings |= {Path(host, "resolver", file): text.encode() for file, text in format_resolver_files(cluster).items()}
     for folder in (operator, prometheus):
         files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == operator)
     files[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
@@ -401,6 +409,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
         program=program_name(),
         operator=_OPERATOR + cluster.suffix,
         prometheus=_PROMETHEUS + cluster.suffix,
+        domain=cluster.domain,
         config_dir=cluster.config_dir,
         backup_dir=cluster.backup_dir,
         server=cluster.servers[0],
