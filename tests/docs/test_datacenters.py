@@ -22,7 +22,7 @@ discovery() { ./program "$@"; }
 install_agent() {
   ssh "root@$1" 'useradd --system --user-group discovery && install -d -m 750 -g discovery /etc/discovery'
   scp --remove-destination program "root@$1:/usr/bin/discovery"
-  scp discovery.service "root@$1:/etc/systemd/system/"
+  scp discovery.service "root@$1:/usr/lib/systemd/system/"
 }
 servers="10.77.0.1 10.77.0.2 10.77.0.3"
 for host in $servers; do install_agent "$host"; done

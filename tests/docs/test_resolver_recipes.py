@@ -94,7 +94,12 @@ def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
             START_AGENT,
         ]
         for number, (program, recipe) in enumerate(recipes):
-            variables = {"MACHINES": tmp_path, "boot": ROOT / "tests/docs/machine/boot", "program": program, "path": paths[program]}
+            variables = {
+                "MACHINES": tmp_path,
+                "boot": ROOT / "tests/docs/machine/boot",
+                "program": program,
+                "path": paths[program],
+            }
             script = tmp_path / f"{number}.sh"
             script.write_text(BOOT + MACHINES[program] + "\n" + recipe + CHECKS)
             machine = ["unshare", "--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", str(script), f"host{number}"]

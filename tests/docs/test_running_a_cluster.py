@@ -25,6 +25,10 @@ pytestmark = [pytest.mark.long, needs_namespaces, needs("chromium")]
 
 NEXT_VERSION = "99.0.0"
 """The upgrade installs the same code under this number. `tests/upgrade` has the upgrades from earlier releases."""
+LAUNCHER = f"""#!/bin/sh
+PYTHONPATH=$(dirname "$(readlink -f "$0")")/modules exec {shlex.quote(sys.executable)} -m discovery "$@"
+"""
+"""Program of the Debian package, in place of PyInstaller's, whose build takes minutes. `tests/release` runs that one."""
 
 HELPERS = """
 https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
@@ -104,17 +108,22 @@ def read_commands_with_checks() -> str:
 
 def provide_releases(work: Path, source: Path) -> None:
     """Create the files that the page expects in `work`. The build uses a copy in `source`, because it writes there."""
-    (work / "release").mkdir(parents=True)
-    shutil.copy(ROOT / "packaging/discovery.service", work)
     shutil.copytree(ROOT / "src/discovery", source / "src/discovery", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     build = "import sys, setuptools.build_meta as backend; backend.build_wheel(sys.argv[1])"
-    module = source / "src/discovery/__init__.py"
-    for folder, version in (("release", __version__), ("next-release", NEXT_VERSION)):
+    subprocess.run([sys.executable, "-c", build, work / "dist"], cwd=source, stdout=subprocess.DEVNULL, check=True)
+    program = source / "src"
+    for name in ("LICENSE", "packaging/discovery.service"):
+        shutil.copy(ROOT / name, program)
+    (program / "modules").mkdir()
+    module = (program / "discovery").rename(program / "modules/discovery") / "__init__.py"
+    (program / "discovery").write_text(LAUNCHER)
+    (program / "discovery").chmod(0o755)
+    (work / "next-dist").mkdir()
+    for folder, version in (("dist", __version__), ("next-dist", NEXT_VERSION)):
         module.write_text(module.read_text().replace(f'"{__version__}"', f'"{version}"'))
-        shutil.rmtree(source / "build", ignore_errors=True)
-        subprocess.run([sys.executable, "-c", build, work / folder], cwd=source, stdout=subprocess.DEVNULL, check=True)
+        subprocess.run([ROOT / "packaging/debian/build-package", program, version, work / folder], check=True)
 
 
 def prepare_machines(folder: Path, hosts: Network) -> str:
