@@ -171,6 +171,13 @@ def test_unit_override_has_the_new_data_directory() -> None:
     assert "validate" not in describe_unit_override([*arguments, "-server"], paths)
 
 
+@pytest.mark.parametrize("user", [0, 4711])
+def test_unit_override_lifts_limits_that_block_the_old_folders(user: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "getuid", lambda: user)
+    lines = describe_unit_override(["-data-dir=/opt/new"], []).split()
+    assert ("ProtectSystem=full" in lines, "CapabilityBoundingSet=~" in lines) == (True, user == 0)
+
+
 def test_server_without_other_members_leaves_at_once(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "alone", "-dev", '-hcl=performance { leave_drain_time = "1h" }').start()
     try:

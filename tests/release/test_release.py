@@ -195,6 +195,7 @@ def test_package_runs_a_server_and_preserves_its_data(dist: Path, root: DebianRo
     agent = Agent(tmp_path, "package", "-server", "-bootstrap", *re.findall("ExecStart=.* agent (.*)", unit))
     agent.data_dir = Path("/var/lib/discovery")
     (root.path / "etc/discovery/agent.hcl").write_text(f'bind_addr = "{agent.address}"')
+    root.run("cd /root; discovery init a; ls prometheus/agent-alerts.yml prometheus/dashboard.json a/resolver/unbound.conf")
     root.run(re.findall("ExecReload=(.* validate .*)", unit)[0], "discovery")
     with started(agent, *root.prefix("discovery"), "/usr/bin/discovery"):
         root.run(f"discovery kv put -http-addr={agent.address}:8500 größe 1")

@@ -118,6 +118,12 @@ def test_each_agent_gets_resolver_files_for_the_domain() -> None:
         assert [("corp.test" in text, "consul" in text) for text in texts] == [(True, False)] * 3
 
 
+@pytest.mark.parametrize(("folder", "needs_line"), [("/var/lib/discovery/b", False), ("/var/lib/discovery2", True)])
+def test_backup_folder_outside_the_unit_gets_its_line(folder: str, needs_line: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT([f"-backup-dir={folder}", "a"]) == 0
+    assert (f"ReadWritePaths={folder}\n" in capsys.readouterr().out) == needs_line
+
+
 def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
     assert INIT(["FD00:0::11"]) == 0
     assert load_fragments(paths=[Path("fd00::11")]).options.bind_addr == "fd00::11"

@@ -98,8 +98,14 @@ _NEXT_STEPS: Final = """\
       {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
 
 ==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
-==> Each server saves a backup every hour in {backup_dir}.
+==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
+_BACKUP_ACCESS: Final = """
+    Create this folder for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
+
+      [Service]
+      ReadWritePaths={backup_dir}
+"""
 
 
 class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -405,6 +411,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     if kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
         lines += [f"      {path}" for path in kept] + [""]
+    is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
     steps = _NEXT_STEPS.format(
         program=program_name(),
         operator=_OPERATOR + cluster.suffix,
@@ -412,6 +419,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
         domain=cluster.domain,
         config_dir=cluster.config_dir,
         backup_dir=cluster.backup_dir,
+        backup_access="" if is_writable else _BACKUP_ACCESS.format(backup_dir=cluster.backup_dir),
         server=cluster.servers[0],
         address=format_https_address(cluster.servers[0]),
         browser_file=BROWSER_FILE,

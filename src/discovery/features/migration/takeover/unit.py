@@ -19,6 +19,11 @@ def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path
     with suppress(KeyError):
         user, group = pwd.getpwuid(os.getuid()).pw_name, grp.getgrgid(os.getgid()).gr_name
     lines = ["[Service]", f"User={user}", f"Group={group}", f"WorkingDirectory={os.getcwd().replace('%', '%%')}"]
+    # The files of the old server decide where this one writes.
+    lines.append("ProtectSystem=full")
+    if os.getuid() == 0:
+        # Without its capabilities, root could not read the files of the old server's user.
+        lines.append("CapabilityBoundingSet=~")
     lines += ["ExecStart=", f"ExecStart={_format_command('agent', *arguments)}", "ExecReload="]
     flags = [argument for argument in arguments if not argument.startswith(("-config-dir=", "-config-file="))]
     # Without the other flags, `validate` could refuse a configuration that is valid with them.
