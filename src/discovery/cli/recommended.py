@@ -1,13 +1,16 @@
 """The recommended configuration for production.
 
-`discovery init` writes these texts, also for the Helm chart. Tests compare `config/` and `monitoring/prometheus.yml` with them.
+`discovery init` writes these texts, also for the Helm chart. Tests compare them with `config/`, `monitoring/prometheus.yml`
+and the recipes in `docs/dns.md`.
 """
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 
 HTTPS_PORT: Final = 8501
+_MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
 _PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
 
 
@@ -122,8 +125,8 @@ _WAN: Final = """
 retry_join_wan = {servers}
 """
 _PROMETHEUS: Final = """\
-# Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
-# Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
+# Configuration of Prometheus. "discovery init" writes it, with the alert rules, token and certificates that it names.
+# Paths are relative to this file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -145,6 +148,31 @@ scrape_configs:
   static_configs:
   - targets: {targets}
 """
+_RESOLVERS: Final = {
+    "systemd-resolved": """\
+[Resolve]
+DNS=127.0.0.1:8600
+Domains=~{domain}
+""",
+    "dnsmasq": """\
+server=/{domain}/127.0.0.1#8600
+# Accept private addresses, also with stop-dns-rebind.
+rebind-domain-ok=/{domain}/
+""",
+    "unbound": """\
+server:
+  do-not-query-localhost: no
+  # The zone has no signatures, has private addresses, and may be below a name that unbound blocks.
+  domain-insecure: "{domain}"
+  private-domain: "{domain}"
+  local-zone: "{domain}" transparent
+  # Otherwise unbound may avoid the agent for 15 minutes after an outage.
+  infra-keep-probing: yes
+stub-zone:
+  name: "{domain}"
+  stub-addr: 127.0.0.1@8600
+""",
+}
 
 
 def format_configuration(cluster: Cluster, role: str, *, address: str = "", name: str = "") -> str:
@@ -212,6 +240,16 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_to
 def format_prometheus(cluster: Cluster) -> str:
     """Return a configuration of Prometheus that scrapes the servers. Client agents listen only on loopback."""
     return _PROMETHEUS.format(targets=json.dumps([format_https_address(host) for host in cluster.servers]))
+
+
+def format_resolver_files(cluster: Cluster) -> dict[str, str]:
+    """Return the settings with which each resolver sends the domain to the agent on its machine, by their file names."""
+    return {f"{program}.conf": text.format(domain=cluster.domain) for program, text in _RESOLVERS.items()}
+
+
+def read_monitoring_files() -> dict[str, bytes]:
+    """Return the alert rules and the dashboard by their file names."""
+    return {name: (_MONITORING_FOLDER / name).read_bytes() for name in ("agent-alerts.yml", "raft-alerts.yml", "dashboard.json")}
 
 
 def format_https_address(host: str) -> str:

@@ -42,7 +42,15 @@ from discovery.cli.cluster_tokens import HostToken, create_missing, read_token
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.recommended import Cluster, format_configuration, format_https_address, format_prometheus, format_secrets
+from discovery.cli.recommended import (
+    Cluster,
+    format_configuration,
+    format_https_address,
+    format_prometheus,
+    format_resolver_files,
+    format_secrets,
+    read_monitoring_files,
+)
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
@@ -83,8 +91,21 @@ _NEXT_STEPS: Final = """\
 
       https://{address}/ui/
 
-==> Each server saves a backup every hour in {backup_dir}.
+==> To let all programs of a machine resolve NAME.service.{domain}, copy the file for its resolver, with mode 644, and restart it:
+
+      {config_dir}/resolver/systemd-resolved.conf  ->  /etc/systemd/resolved.conf.d/discovery.conf
+      {config_dir}/resolver/dnsmasq.conf           ->  /etc/dnsmasq.d/discovery.conf
+      {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
+
+==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
+==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
+_BACKUP_ACCESS: Final = """
+    Create this folder for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
+
+      [Service]
+      ReadWritePaths={backup_dir}
+"""
 
 
 class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -140,6 +161,7 @@ def _init(args: Arguments) -> None:
         files |= create_tls_files(cluster, authority, host, role, args.number("days"))
         files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
+        settings |= {Path(host, "resolver", file): text.encode() for file, text in format_resolver_files(cluster).items()}
     for folder in (operator, prometheus):
         files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == operator)
     files[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
@@ -147,6 +169,7 @@ def _init(args: Arguments) -> None:
     environment = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0]), operator=operator)
     settings[Path(operator, "env.sh")] = environment.encode()
     settings[Path(prometheus, "prometheus.yml")] = format_prometheus(cluster).encode()
+    settings |= {Path(prometheus, name): data for name, data in read_monitoring_files().items()}
 
     new = {path: data for path, data in (files | settings).items() if not os.path.lexists(path)}
     different = [path for path, data in settings.items() if path not in new and read_file(str(path), "Error comparing") != data]
@@ -379,7 +402,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
-        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job to your prometheus.yml)",
+        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job and the rules to yours)",
     }
     lines = ["==> Copy the content of each folder:" if changed else "==> No file was written.", ""]
     if changed:
@@ -388,11 +411,15 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     if kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
         lines += [f"      {path}" for path in kept] + [""]
+    is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
     steps = _NEXT_STEPS.format(
         program=program_name(),
         operator=_OPERATOR + cluster.suffix,
+        prometheus=_PROMETHEUS + cluster.suffix,
+        domain=cluster.domain,
         config_dir=cluster.config_dir,
         backup_dir=cluster.backup_dir,
+        backup_access="" if is_writable else _BACKUP_ACCESS.format(backup_dir=cluster.backup_dir),
         server=cluster.servers[0],
         address=format_https_address(cluster.servers[0]),
         browser_file=BROWSER_FILE,
