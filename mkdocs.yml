@@ -114,4 +114,3 @@ nav:
       - architecture.md
       - changing-formats.md
       - testing.md
-      - test-results.md

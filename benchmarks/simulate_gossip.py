@@ -1,4 +1,4 @@
-"""Runs simulated gossip pools in virtual time and prints the gossip tables of docs/test-results.md."""
+"""Runs simulated gossip pools in virtual time and prints the gossip tables of benchmarks/test-results.md."""
 
 import argparse
 import sys

@@ -6,7 +6,8 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-_LINK = re.compile(r"\]\(\.\./([^)#]+)\)")
+_LINK = re.compile(r"\]\(\.\./([^)#]+)(?:#[^)]*)?\)")
+"""The site omits the anchor of a link, because the copies are plain text."""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:

@@ -1,4 +1,4 @@
-"""Every requirement in `scenarios.md` has a test that names it, or an entry in docs/test-results.md."""
+"""Every requirement in `scenarios.md` has a test that names it, or an entry in benchmarks/test-results.md."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def covered() -> set[int]:
 
 
 def listed_elsewhere() -> set[int]:
-    page = (ROOT / "docs" / "test-results.md").read_text()
+    page = (ROOT / "benchmarks" / "test-results.md").read_text()
     section = page.partition("## Raft requirements tested elsewhere")[2].partition("\n## ")[0]
     return {number for match in TABLE_ROW.findall(section) for number in numbers(match)}
 
