@@ -10,6 +10,7 @@ from .pages import DOCS, ROOT
 
 FIGURES = [figure for run in json.loads(RESULTS.read_text())["runs"] for figure in read_figures(RESULTS, run)]
 README = (ROOT / "README.md").read_text()
+FULL_RESULTS = (ROOT / "benchmarks/results.md").read_text()
 
 
 @pytest.mark.parametrize("name", draw_charts())
@@ -27,11 +28,21 @@ def test_readme_gives_five_reasons_with_recorded_figures() -> None:
     assert set(reasons) <= set(map(format_values, FIGURES))
 
 
-def test_benchmarks_page_has_each_recorded_figure() -> None:
-    lines = (DOCS / "benchmarks.md").read_text().splitlines()
+def test_full_results_have_each_recorded_figure() -> None:
+    lines = FULL_RESULTS.splitlines()
     for figure in FIGURES:
         parts = (f"| {figure.label}", *(f"| {value} " for value in format_values(figure)))
         assert any(all(part in line for part in parts) for line in lines), figure
+
+
+def test_benchmarks_page_is_a_short_excerpt_of_the_full_results() -> None:
+    page = (DOCS / "benchmarks.md").read_text()
+    assert len(re.findall(r"\S*\w\S*", page)) <= 800
+    rows = [values for line in page.splitlines() if (values := re.findall(r"(?<=\|) \d[^|]*(?=\|)", line[1:]))]
+    assert rows
+    for values in rows:
+        pattern = ".*".join(re.escape(f"|{value}") for value in values)
+        assert re.search(pattern, FULL_RESULTS), values
 
 
 def test_readme_is_short_and_links_to_existing_files() -> None:
