@@ -98,6 +98,7 @@ nav:
       - configuration.md
       - compatibility.md
       - divergences.md
+      - etcd-reference.md
       - HTTP:
           - http-reference.md
           - http-api.md
