@@ -114,4 +114,5 @@ nav:
   - Internals:
       - architecture.md
       - changing-formats.md
+      - ui-api.md
       - testing.md
