@@ -113,6 +113,7 @@ nav:
           - http/internal.md
   - Internals:
       - architecture.md
+      - architecture-details.md
       - changing-formats.md
       - ui-api.md
       - testing.md
