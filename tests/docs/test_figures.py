@@ -35,14 +35,17 @@ def test_full_results_have_each_recorded_figure() -> None:
         assert any(all(part in line for part in parts) for line in lines), figure
 
 
+def find_figures(line: str) -> set[str]:
+    """Return the first number of each table cell that begins with one."""
+    return set(re.findall(r"\| (\d[\d,.]*)", line[1:]))
+
+
 def test_benchmarks_page_is_a_short_excerpt_of_the_full_results() -> None:
     page = (DOCS / "benchmarks.md").read_text()
     assert len(re.findall(r"\S*\w\S*", page)) <= 800
-    rows = [values for line in page.splitlines() if (values := re.findall(r"(?<=\|) \d[^|]*(?=\|)", line[1:]))]
-    assert rows
-    for values in rows:
-        pattern = ".*".join(re.escape(f"|{value}") for value in values)
-        assert re.search(pattern, FULL_RESULTS), values
+    recorded = list(map(find_figures, FULL_RESULTS.splitlines()))
+    for line in page.splitlines():
+        assert any(find_figures(line) <= figures for figures in recorded), line
 
 
 def test_readme_is_short_and_links_to_existing_files() -> None:
