@@ -56,10 +56,12 @@ nav:
       - benchmarks.md
   - Guides:
       - Services:
+          - services.md
           - checks.md
           - dns.md
           - external-services.md
           - panic-threshold.md
+          - keys.md
           - watches.md
           - history.md
       - Python:
@@ -89,6 +91,7 @@ nav:
           - certificates.md
           - access-control.md
       - Maintain:
+          - agents.md
           - monitoring.md
           - backups.md
           - ranges.md
