@@ -40,6 +40,7 @@ hooks:
   - scripts/docs_hooks/http_reference.py
   - scripts/docs_hooks/repository_files.py
   - scripts/docs_hooks/link_titles.py
+  - scripts/docs_hooks/search_order.py
 validation:
   omitted_files: warn
   absolute_links: warn

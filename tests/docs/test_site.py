@@ -1,7 +1,9 @@
 """The documentation site. Its build fails for a broken link, a page outside the navigation, and a key without a description."""
 
 import html
+import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +16,8 @@ from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
 
 from .pages import DOCS, ROOT
+
+SEARCHES = dict(re.findall(r"(?m)^([^#\n].*) -> (.+)$", Path(__file__).with_name("searches.txt").read_text()))
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +71,32 @@ def test_links_show_titles_instead_of_file_names(site: Path) -> None:
         assert not re.findall(r'<a href="[\w-]+\.html[^>]*>[\w-]+\.md</a>', page.read_text()), page
 
 
+def test_links_from_and_to_the_records_in_benchmarks_have_a_target() -> None:
+    """The build of the site checks neither the links in these files nor the anchors of links to them."""
+    records = ROOT / "benchmarks"
+    for page in (*records.glob("*.md"), *DOCS.glob("*.md")):
+        for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", page.read_text()):
+            target = (page.parent / path).resolve() if path else page
+            if records in (page.parent, target.parent):
+                assert target.is_file(), (page, path)
+                headings = re.findall(r"(?m)^#+ (.*)", target.read_text())
+                anchors = [re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-")) for heading in headings]
+                assert not anchor or anchor in anchors, (page, path, anchor)
+
+
 def test_code_is_highlighted_and_has_a_copy_button(site: Path) -> None:
     page = (site / "python-tests.html").read_text()
     assert '<span class="k">def</span>' in page
     assert "content.code.copy" in page
+
+
+@pytest.mark.skipif(not shutil.which("node"), reason="node is not in PATH")
+def test_search_finds_the_guide_of_each_everyday_task(site: Path) -> None:
+    output = subprocess.check_output(["node", Path(__file__).with_name("search.js"), site, *SEARCHES], text=True)
+    misses = []
+    for query, pages in json.loads(output).items():
+        expected = SEARCHES[query].replace(".md", ".html")
+        best_sections = [sections[0] for sections in pages[:3]]
+        if not any(expected in (section, section.partition("#")[0]) for section in best_sections):
+            misses.append(f"{query!r} finds {best_sections}, but not {expected}")
+    assert not misses, "\n".join(misses)

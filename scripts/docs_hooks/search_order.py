@@ -1,0 +1,31 @@
+"""MkDocs hook that makes the search list the guide of a task first. tests/docs/searches.txt has the expected results."""
+
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.pages import Page
+
+_LOW_WEIGHT = 0.1
+_LOW_SECTIONS = {"HTTP", "Internals"}
+"""Sections of the navigation in mkdocs.yml. Their many short headings would otherwise match almost every query."""
+_IGNORE_STOP_WORDS = r"""
+{
+  const search = lunr.Index.prototype.search;
+  lunr.Index.prototype.search = function (query) {
+    const words = query.split(" ").filter((word) => lunr.stopWordFilter(word.toLowerCase().replace(/^\+|\*$/g, "")));
+    return search.call(this, words.join(" ") || query);
+  };
+}
+"""
+"""The theme searches for each word as a prefix, so the "a" of "create a token" would match "agent", "add" and "ACLs"."""
+
+
+def on_page_markdown(markdown: str, page: Page, **_context: object) -> str:
+    if any(section.title in _LOW_SECTIONS for section in page.ancestors):
+        page.meta["search"] = {"boost": _LOW_WEIGHT}
+    return markdown
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    (worker,) = Path(config.site_dir).glob("assets/javascripts/workers/search.*.js")
+    worker.write_bytes(worker.read_bytes() + _IGNORE_STOP_WORDS.encode())
