@@ -40,6 +40,7 @@ hooks:
   - scripts/docs_hooks/http_reference.py
   - scripts/docs_hooks/repository_files.py
   - scripts/docs_hooks/link_titles.py
+  - scripts/docs_hooks/search_order.py
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -56,10 +57,12 @@ nav:
       - benchmarks.md
   - Guides:
       - Services:
+          - services.md
           - checks.md
           - dns.md
           - external-services.md
           - panic-threshold.md
+          - keys.md
           - watches.md
           - history.md
       - Python:
@@ -89,6 +92,7 @@ nav:
           - certificates.md
           - access-control.md
       - Maintain:
+          - agents.md
           - monitoring.md
           - backups.md
           - ranges.md
@@ -98,6 +102,7 @@ nav:
       - configuration.md
       - compatibility.md
       - divergences.md
+      - etcd-reference.md
       - HTTP:
           - http-reference.md
           - http-api.md
@@ -112,6 +117,7 @@ nav:
           - http/internal.md
   - Internals:
       - architecture.md
+      - architecture-details.md
       - changing-formats.md
+      - ui-api.md
       - testing.md
-      - test-results.md
