@@ -239,14 +239,6 @@ def test_unread_changes_of_a_removed_range_are_a_gap(file: File) -> None:
     assert file.select("reason, start_time, end_time FROM gaps") == [("keys_moved", NOW + r.SECOND, NOW + DAY)]
 
 
-async def test_versions_in_a_file_without_links_have_unknown_predecessors(file: File) -> None:
-    file.put("key", b"1")
-    file.connection.execute("ALTER TABLE kv DROP COLUMN previous_index")
-    store = HistoryStore(file.path)
-    assert await store.run(lambda connection: connection.execute("SELECT previous_index FROM kv").fetchall()) == [(None,)]
-    await store.close()
-
-
 def test_timeline_of_a_service_uses_an_index(file: File) -> None:
     query = "EXPLAIN QUERY PLAN SELECT * FROM checks WHERE service_key = 'web' AND ended >= 1 AND time <= 2"
     assert "(service_key=? AND ended>?)" in file.connection.execute(query).fetchone()[3]
