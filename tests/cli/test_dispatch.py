@@ -1,5 +1,7 @@
 """Tests of command selection, help pages and general exit codes."""
 
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -9,7 +11,8 @@ import pytest
 
 from discovery import __version__
 from discovery.__main__ import load_schema, main
-from discovery.cli.action import Action
+from discovery.cli.action import Action, Group
+from discovery.cli.main import PROGRAM as COMMAND_TREE
 from discovery.cli.main import iterate_commands
 
 from .programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
@@ -33,7 +36,7 @@ def test_unknown_command_prints_usage_and_exits_with_127(arguments: tuple[str, .
     usage = result.err.removeprefix('Unknown command "bogus".\n\n')
     assert usage.startswith("Usage: discovery [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n")
     output = [line.split()[0] for line in result.err.splitlines() if line.startswith("    ")]
-    assert output == sorted({path[0] for path in COMMAND_PATHS})
+    assert sorted(output) == sorted({path[0] for path in COMMAND_PATHS})
 
 
 @pytest.mark.parametrize(("path", "typed", "meant"), [((), "memebrs", "members"), (("kv",), "delte", "delete")])
@@ -58,6 +61,36 @@ def test_every_command_has_a_help_page(path: tuple[str, ...], capsys: pytest.Cap
     assert (code, output.err) == (0, "")
     assert output.out.startswith("Usage: ")
     assert " ".join(path) in output.out.splitlines()[0]
+
+
+def test_help_groups_commands_by_task(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    added = dict.fromkeys(("status", "without-task"), COMMANDS["version",])
+    monkeypatch.setattr("discovery.cli.main.PROGRAM", COMMAND_TREE._replace(commands={**added, **COMMAND_TREE.commands}))
+    assert call((), "-h") == 0
+    sections = re.findall(r"^  (\w.*):\n((?:    .*\n)+)", capsys.readouterr().out, re.MULTILINE)
+    tasks = [(task, [line.split()[0] for line in lines.splitlines()]) for task, lines in sections]
+    assert (tasks[0][0], tasks[0][1][:2]) == ("Find out what is wrong", ["status", "doctor"])
+    assert tasks[-1][0] == "Other"
+    assert "without-task" in tasks[-1][1]
+
+
+def test_help_shows_example_and_own_options_before_connection_options(capsys: pytest.CaptureFixture[str]) -> None:
+    call(("kv", "put"), "-h")
+    assert re.search(r"(?s)\$ discovery kv put app/port 8080\n.*\n  -cas\n.*\n  -http-addr=", capsys.readouterr().out)
+
+
+def test_every_command_has_examples_that_parse(capsys: pytest.CaptureFixture[str]) -> None:
+    for path, definition in COMMANDS.items():
+        examples = definition.examples if isinstance(definition, Group) else definition.example_lines
+        assert examples or isinstance(definition, Group), path
+        for example in examples:
+            words = tuple(shlex.split(re.split(" [|>] ", example)[0]))
+            assert words[: len(path)] == path, example
+            name, action = next((name, each) for name, each in reversed(COMMANDS.items()) if words[: len(name)] == name)
+            assert isinstance(action, Action), example
+            # A usage line has the optional parts in brackets.
+            assert words != name or re.sub(r" \[.*?\]", "", action.usage) == " ".join(name), f"{example} lacks an argument"
+            assert action._replace(run=lambda _args: 0)(words[len(name) :]) == 0, (example, capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("path", COMMAND_PATHS, ids=" ".join)

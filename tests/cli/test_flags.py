@@ -155,10 +155,10 @@ def test_help_page_lists_flags_by_group(
     assert out == (
         "Usage: discovery kv get [options] KEY\n\n"
         "  Shows a value.\n\n      $ discovery kv get a\n\n"
-        "HTTP API Options\n\n  -stale\n     Ask any server.\n\n"
         "Command Options\n\n  -flags=<uint>\n\n  -meta=<key=value>\n\n  -n=<number>\n     How many. (default 1)\n\n"
         '  -separator=<string>\n     What stands between the parts of a `key`. (default "/")\n\n'
-        "  -tag=<value>\n\n  -wait=<duration>\n     (default 5s)\n"
+        "  -tag=<value>\n\n  -wait=<duration>\n     (default 5s)\n\n"
+        "HTTP API Options\n\n  -stale\n     Ask any server.\n"
     )
 
 

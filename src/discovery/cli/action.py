@@ -16,6 +16,7 @@ from .flags import (
     Flag,
     LoadSchema,
     find_ineffective_flag,
+    format_examples,
     format_help,
     lack_schema,
     parse,
@@ -42,6 +43,13 @@ class Action(NamedTuple):
     """Number of arguments before those that are passed on to a program or command. None: nothing is passed on."""
     flag_error_code: int = 1
     """Exit code after an invalid flag."""
+    examples: Sequence[str] = ("",)
+    """Text after the name of the command in each example. The default suits a command that needs no flag or argument."""
+
+    @property
+    def example_lines(self) -> list[str]:
+        """Examples as command lines without the program's name."""
+        return [f"{self.usage.partition(' [')[0]} {example}".rstrip() for example in self.examples]
 
     @property
     def takes_arguments(self) -> bool:
@@ -50,7 +58,7 @@ class Action(NamedTuple):
         return any(not word.startswith("-") for word in words)
 
     def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
-        help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
+        help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "), self.example_lines)
         try:
             args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments, error_code=self.flag_error_code)
             if args.positional and not self.takes_arguments:
@@ -108,8 +116,8 @@ class Group(NamedTuple):
         self.report_unknown(first, load_schema)
         lines = [f"Usage: {program_name()} {self.name} <subcommand> [options] [args]", "", f"  {self.synopsis}."]
         if self.examples:
-            lines += ["", "  For example:", "", *(f"      $ {program_name()} {example}" for example in self.examples)]
-        lines += ["", "Subcommands:", format_command_list(self.with_features(load_schema))]
+            lines += ["", format_examples(self.examples)]
+        lines += ["", "Subcommands:", *format_command_list(self.with_features(load_schema)).values()]
         print(*lines, sep="\n", file=sys.stdout if first in HELP_FLAGS else sys.stderr)
         return 0 if first in HELP_FLAGS else 1
 
@@ -143,6 +151,7 @@ class Group(NamedTuple):
         return self._replace(commands=dict(sorted(commands.items()))) if commands != self.commands else self
 
 
-def format_command_list(group: Group) -> str:
+def format_command_list(group: Group) -> dict[str, str]:
+    """Return the aligned line of each command by its name, in alphabetical order."""
     width = max(map(len, group.commands))
-    return "\n".join(f"    {name.ljust(width)}    {command.synopsis}" for name, command in sorted(group.commands.items()))
+    return {name: f"    {name.ljust(width)}    {command.synopsis}" for name, command in sorted(group.commands.items())}

@@ -102,6 +102,8 @@ class CommandHelp(NamedTuple):
     """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     description: str = ""
     """Text without indentation. Long lines are wrapped."""
+    examples: Sequence[str] = ()
+    """Command lines without the program's name."""
 
 
 LoadSchema: TypeAlias = Callable[[], "Schema"]
@@ -223,10 +225,16 @@ def format_help(help_text: CommandHelp, flags: Sequence[Flag]) -> str:
     parts = [f"Usage: {program_name()} {help_text.usage}"]
     if help_text.description:
         parts.append("\n".join(_wrap(line, "  ", _DESCRIPTION_WIDTH) for line in help_text.description.strip("\n").split("\n")))
-    for group in sorted({flag.group for flag in flags}, key=lambda group: (group != HTTP_OPTIONS, group)):
+    if help_text.examples:
+        parts.append(format_examples(help_text.examples))
+    for group in sorted({flag.group for flag in flags}, key=lambda group: (group != COMMAND_OPTIONS, group)):
         parts.append(group)
         parts += [_format_flag(flag) for flag in sorted(flags, key=lambda flag: flag.name) if flag.group == group]
     return "\n\n".join(parts)
+
+
+def format_examples(examples: Sequence[str]) -> str:
+    return "  For example:\n\n" + "\n".join(f"      $ {program_name()} {example}" for example in examples)
 
 
 def _wrap(text: str, indent: str, width: int) -> str:

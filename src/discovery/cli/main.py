@@ -41,6 +41,27 @@ _COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a program whenever it changes"),
 }
 PROGRAM: Final = Group("", "", _COMMANDS)
+_TASKS: Final = {
+    "Find out what is wrong": (
+        "status",
+        "doctor",
+        "members",
+        "history",
+        "sql",
+        "monitor",
+        "info",
+        "rtt",
+        "troubleshoot",
+        "debug",
+    ),
+    "Register and find services": ("services", "catalog", "check", "maint", "watch"),
+    "Store keys and coordinate programs": ("kv", "lock", "event", "range"),
+    "Run an agent": ("agent", "validate", "reload", "join", "leave", "etcd"),
+    "Set up and operate a cluster": ("init", "operator", "snapshot", "force-leave", "migrate"),
+    "Control access and encryption": ("acl", "login", "logout", "tls", "keygen", "keyring"),
+    "Run a service mesh": ("connect", "intention", "config"),
+}
+"""Headings of the help page with their commands. All other commands are listed last."""
 _VERSION_FLAGS: Final = frozenset({"-v", "-version", "--version"})
 _UNKNOWN_COMMAND: Final = 127
 
@@ -84,10 +105,18 @@ def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     if command := PROGRAM.find(first, load_schema):
         return command(arguments[1:], load_schema)
     PROGRAM.report_unknown(first, load_schema)
-    commands = format_command_list(PROGRAM.with_features(load_schema))
+    commands = _format_tasks(PROGRAM.with_features(load_schema))
     usage = f"Usage: {program_name()} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{commands}\n"
     print(usage, file=sys.stdout if first in HELP_FLAGS else sys.stderr)
     return 0 if first in HELP_FLAGS else _UNKNOWN_COMMAND
+
+
+def _format_tasks(program: Group) -> str:
+    lines = format_command_list(program)
+    tasks = {task: [lines.pop(name) for name in names if name in lines] for task, names in _TASKS.items()}
+    tasks["Other"] = list(lines.values())
+    sections = ("\n".join([f"\n  {task}:", *commands]) for task, commands in tasks.items() if commands)
+    return "\n".join([*sections, f'\n"{program_name()} <command> -help" shows examples and options.'])
 
 
 class Command(NamedTuple):

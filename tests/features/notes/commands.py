@@ -34,4 +34,5 @@ NOTE: Final = Action(
     _run,
     (*SERVER_FLAGS, FORMAT),
     "With a text, it replaces the note.",
+    examples=("host1", "host1 'New disk'"),
 )

@@ -93,6 +93,7 @@ WHY: Final = Action(
     _explain,
     (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: the token of this request.")),
     "The exit code is 0 if it has the permission, 1 if not, and 2 after an error.",
+    examples=("service:write web",),
 )
 DENIALS: Final = Action(
     "acl denials [options]",
@@ -107,4 +108,5 @@ SUGGEST: Final = Action(
     _suggest,
     (*SERVER_FLAGS, FORMAT, Flag("accessor", help="Accessor ID of the token. Default: requests without a token.")),
     "Run the agents in report mode first, until all programs have done their usual work.",
+    examples=('-accessor="$ACCESSOR_ID"',),
 )

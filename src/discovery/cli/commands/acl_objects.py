@@ -170,6 +170,8 @@ class Resource:
     fields: Mapping[str, tuple[str, _FieldReader]]
     format_object: Formatter
     format_list: Callable[[Sequence[Mapping[str, Any]], bool], str]
+    create_example: str
+    """Flags of the example of `create`."""
     key: str = "id"
     id_field: str = "ID"
     required: tuple[str, ...] = ()
@@ -311,20 +313,40 @@ class Resource:
         common = (*SERVER_FLAGS, FORMAT, _METADATA)
         body_flags = tuple(flag for flag in self.flags if flag.name != self.key)
         update_flags = (*common, key_flag, *body_flags, *(_TOKEN_UPDATES if self.name == "token" else (_NO_MERGE,)))
+        by_key = "-name=kubernetes" if self.key == "name" else '-id="$ID"'
+        selection = "-name=web" if self.accepts_name else by_key
         return Group(
             usage,
             f"Manages ACL {plural}",
             {
                 "list": Action(f"{usage} list [options]", f"Lists all {plural}", self.list_all, (*common, *self.list_flags)),
                 "read": Action(
-                    f"{usage} read [options]", f"Shows {one}", self.read, (*common, key_flag, *name_flags, *read_flags)
+                    f"{usage} read [options]",
+                    f"Shows {one}",
+                    self.read,
+                    (*common, key_flag, *name_flags, *read_flags),
+                    examples=(selection,),
                 ),
                 "create": Action(
-                    f"{usage} create [options]", f"Creates {one}", self.create, (*common, *self.flags, *self.create_flags)
+                    f"{usage} create [options]",
+                    f"Creates {one}",
+                    self.create,
+                    (*common, *self.flags, *self.create_flags),
+                    examples=(self.create_example,),
                 ),
-                "update": Action(f"{usage} update [options]", f"Updates the given fields of {one}", self.update, update_flags),
+                "update": Action(
+                    f"{usage} update [options]",
+                    f"Updates the given fields of {one}",
+                    self.update,
+                    update_flags,
+                    examples=(f"{by_key} -description='For the shop'",),
+                ),
                 "delete": Action(
-                    f"{usage} delete [options]", f"Deletes {one}", self.delete, (*SERVER_FLAGS, FORMAT, key_flag, *name_flags)
+                    f"{usage} delete [options]",
+                    f"Deletes {one}",
+                    self.delete,
+                    (*SERVER_FLAGS, FORMAT, key_flag, *name_flags),
+                    examples=(selection,),
                 ),
                 **(more or {}),
             },
@@ -392,6 +414,7 @@ _LINK_FIELDS: Final[Mapping[str, tuple[str, _FieldReader]]] = {
 _TOKEN: Final = Resource(
     name="token",
     plural="tokens",
+    create_example="-service-identity=web",
     flags=(DESCRIPTION, *_LINKS, *_ROLE_LINKS, _VARIABLE),
     create_flags=(
         Flag("accessor", help="Accessor ID of the new token, a UUID."),
@@ -417,6 +440,7 @@ _TOKEN: Final = Resource(
 _POLICY: Final = Resource(
     name="policy",
     plural="policies",
+    create_example="-name=web -rules=@web.hcl",
     flags=(
         Flag("name", help="Name of the policy."),
         DESCRIPTION,
@@ -438,6 +462,7 @@ _POLICY: Final = Resource(
 _ROLE: Final = Resource(
     name="role",
     plural="roles",
+    create_example="-name=web -policy-name=web",
     flags=(Flag("name", help="Name of the role."), DESCRIPTION, *_LINKS, _VARIABLE),
     fields={"Name": ("name", read_flag), "Description": ("description", read_flag), **_LINK_FIELDS},
     format_object=format_role,
@@ -453,6 +478,7 @@ TOKEN: Final = _TOKEN.create_group(
             "Creates a copy of a token",
             _TOKEN.clone,
             (*SERVER_FLAGS, FORMAT, _METADATA, DESCRIPTION, Flag("id", help=_ID_HELP), _ACCESSOR_ID),
+            examples=('-id="$ID"',),
         )
     },
     read_flags=(

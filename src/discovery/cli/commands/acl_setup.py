@@ -205,6 +205,7 @@ BOOTSTRAP: Final = Action(
     _bootstrap,
     (*SERVER_FLAGS, FORMAT),
     "This works once in a cluster. FILE, or - for stdin, contains the secret, a UUID. Default: a random one.",
+    examples=("", "management.token"),
 )
 INIT: Final = Action(
     "acl init [options]",
@@ -216,6 +217,7 @@ INIT: Final = Action(
         Flag("anonymous-read", FlagType.BOOL, "Whether requests without a token may read nodes and services."),
     ),
     "With a management token (-token), the command creates only the other tokens.",
+    examples=("", "-anonymous-read"),
 )
 RESET: Final = Action(
     "acl reset [options]",
@@ -228,6 +230,7 @@ RESET: Final = Action(
         Flag("revoke", FlagType.BOOL, "Whether to delete all other management tokens."),
     ),
     "Run it on the leader, as a user who may write to its data directory.",
+    examples=("-data-dir=/var/lib/discovery",),
 )
 SET_AGENT_TOKEN: Final = Action(
     "acl set-agent-token [options] TYPE TOKEN",
@@ -235,6 +238,7 @@ SET_AGENT_TOKEN: Final = Action(
     _set_agent_token,
     (*AGENT_FLAGS, FORMAT),
     "TYPE is default, agent, recovery, replication, config_file_service_registration, dns or history.",
+    examples=('agent "$AGENT_TOKEN"',),
 )
 TRANSLATE_RULES: Final = Action(
     "acl translate-rules [options] TRANSLATE",
@@ -252,4 +256,5 @@ TRANSLATE_RULES: Final = Action(
         Flag("token-secret", FlagType.BOOL, "Whether TRANSLATE is the secret ID of a token with such rules."),
     ),
     "TRANSLATE contains the rules as text, @FILE, or - for stdin.",
+    examples=("@legacy.hcl",),
 )

@@ -203,4 +203,5 @@ AGENT: Final = Action(
     FLAGS,
     "Each machine runs one agent: either a server, which stores the catalog together with the other servers, or a client, which "
     "forwards requests to them.",
+    examples=("-dev", "-config-dir=/etc/discovery"),
 )

@@ -107,6 +107,7 @@ CATALOG: Final = Group(
                 ),
                 Flag("service", help="Service of the nodes. The output has a row for each instance.", metavar="name"),
             ),
+            examples=("", "-service=web"),
         ),
         "services": Action(
             "catalog services [options]",
@@ -119,6 +120,7 @@ CATALOG: Final = Group(
                 Flag("node", help="Node whose services are listed.", metavar="id or name", excludes=("node-meta",)),
                 Flag("tags", FlagType.BOOL, "Whether to show the tags of each service."),
             ),
+            examples=("-tags", "-node=host1"),
         ),
     },
     examples=("catalog datacenters", "catalog nodes -service=web", "catalog services -tags"),

@@ -36,6 +36,7 @@ CHECK: Final = Group(
             _run,
             (*AGENT_FLAGS, *NODE_FLAGS, FORMAT),
             "The exit code is 2 if the check is critical.",
+            examples=("service:web",),
         ),
     },
     examples=("check run service:web",),

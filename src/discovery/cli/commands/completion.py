@@ -99,20 +99,20 @@ def _format_fish_case(command: Command) -> str:
     return f"        case {quote(_format_pattern(command))}\n            set candidates {candidates}"
 
 
-def _create_action(shell: str, template: str, format_case: Callable[[Command], str]) -> Action:
+def _create_action(shell: str, template: str, format_case: Callable[[Command], str], example: str) -> Action:
     def print_script(args: Arguments) -> None:
         print(template % {"program": program_name(), "cases": "\n".join(map(format_case, iterate_commands(args.load_schema)))})
 
-    return Action(f"completion {shell}", f"Prints the completion script for {shell}", print_script)
+    return Action(f"completion {shell}", f"Prints the completion script for {shell}", print_script, examples=(example,))
 
 
 COMPLETION: Final = Group(
     "completion",
     "Prints a script with which a shell completes commands and flags",
     {
-        "bash": _create_action("bash", _BASH, _format_bash_case),
-        "fish": _create_action("fish", _FISH, _format_fish_case),
-        "zsh": _create_action("zsh", _ZSH, _format_zsh_case),
+        "bash": _create_action("bash", _BASH, _format_bash_case, "> ~/.local/share/bash-completion/completions/discovery"),
+        "fish": _create_action("fish", _FISH, _format_fish_case, "| source"),
+        "zsh": _create_action("zsh", _ZSH, _format_zsh_case, '> "${fpath[1]}/_discovery"'),
     },
     ("completion bash > ~/.local/share/bash-completion/completions/discovery", "completion fish | source"),
 )

@@ -40,4 +40,5 @@ EVENT: Final = Action(
         Flag("service", help="Regular expression for a service that the receiving agents must have."),
         Flag("tag", help="Regular expression for a tag of that service. Requires -service."),
     ),
+    examples=("-name=deploy -service=web v2",),
 )

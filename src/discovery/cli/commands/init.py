@@ -421,4 +421,5 @@ INIT: Final = Action(
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
     "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter.",
+    examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )

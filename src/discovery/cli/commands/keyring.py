@@ -166,4 +166,5 @@ KEYRING: Final = Action(
     ),
     _ROTATE_HELP,
     own_arguments=0,
+    examples=("-list", "rotate"),
 )

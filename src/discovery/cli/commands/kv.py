@@ -261,6 +261,7 @@ KV: Final = Group(
                     excludes=("recurse",),
                 ),
             ),
+            examples=("app/port", "-recurse app/"),
         ),
         "put": Action(
             "kv put [options] KEY [DATA]",
@@ -277,18 +278,21 @@ KV: Final = Group(
                 Flag("flags", FlagType.UINT, "Number that is stored with the value."),
             ),
             "DATA is the value itself, @FILE for the content of a file, or - for stdin.",
+            examples=("app/port 8080", "app/settings @settings.json"),
         ),
         "delete": Action(
             "kv delete [options] KEY_OR_PREFIX",
             "Deletes a key, or all keys with a prefix",
             _delete,
             (*SERVER_FLAGS, FORMAT, *_CAS_FLAGS, Flag("recurse", FlagType.BOOL, "Whether to delete all keys with the prefix.")),
+            examples=("app/port", "-recurse app/"),
         ),
         "export": Action(
             "kv export [options] [PREFIX]",
             "Exports the keys with a prefix as JSON",
             _export,
             (*SERVER_FLAGS, JSON_FORMAT),
+            examples=("app/ > app.json",),
         ),
         "import": Action(
             "kv import [options] DATA",
@@ -296,6 +300,7 @@ KV: Final = Group(
             _import,
             (*SERVER_FLAGS, FORMAT, Flag("prefix", help="Prefix that is added to all keys.")),
             "DATA is JSON, @FILE for the content of a file, or - for stdin.",
+            examples=("@app.json",),
         ),
     },
     examples=("kv put config/port 8080", "kv get config/port", "kv get -recurse config/", "kv delete config/port"),

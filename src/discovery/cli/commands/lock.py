@@ -240,4 +240,5 @@ LOCK: Final = Action(
     "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed. "
     "While it waits for the lock, the command outlasts outages and restarts of the agent, with a new session if necessary.",
     own_arguments=1,
+    examples=("locks/report ./report.sh",),
 )

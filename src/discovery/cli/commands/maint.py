@@ -86,4 +86,5 @@ MAINT: Final = Action(
         Flag("service", help="ID of the service. Default: the node with all services.", refuses_empty=True),
     ),
     "Without options, it shows the node and the services in maintenance mode.",
+    examples=("-enable -reason='New disk'", "-disable"),
 )

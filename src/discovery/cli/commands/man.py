@@ -47,16 +47,21 @@ def _format_flags(flags: Iterable[Flag]) -> Iterator[str]:
         yield from (".TP", rf"\fB\-{_escape(flag.name)}\fR{value}", _escape(flag.help))
 
 
+def _format_examples(examples: Iterable[str]) -> Iterator[str]:
+    for example in examples:
+        yield from (".IP", _escape(f"$ discovery {example}"))
+
+
 def _format_command(command: Command, shared_flags: list[Flag]) -> Iterator[str]:
     definition = command.definition
     yield f".SS discovery {_escape(' '.join(command.words))}"
     if isinstance(definition, Group):
         yield _escape(f"{definition.synopsis}.")
-        for example in definition.examples:
-            yield from (".IP", _escape(f"$ discovery {example}"))
+        yield from _format_examples(definition.examples)
         return
     yield _escape(f"Usage: discovery {definition.usage}")
     yield from (".PP", _escape(f"{definition.synopsis}. {definition.description}".strip()))
+    yield from _format_examples(definition.example_lines)
     yield from _format_flags(flag for flag in definition.flags if flag not in shared_flags)
     if names := sorted(f"-{flag.name}" for flag in definition.flags if flag in shared_flags):
         yield from (".PP", _escape(f"See {HTTP_OPTIONS.upper()} for {', '.join(names)}."))
@@ -76,5 +81,9 @@ def _print_page(args: Arguments) -> None:
 
 
 MAN: Final = Action(
-    "man", "Prints the manual page in roff format", _print_page, description="Read it with `discovery man | man -l -`."
+    "man",
+    "Prints the manual page in roff format",
+    _print_page,
+    description="Read it with `discovery man | man -l -`.",
+    examples=("| man -l -",),
 )

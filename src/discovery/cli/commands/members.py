@@ -110,10 +110,15 @@ MEMBERS: Final = Action(
         Flag("status", help="Regular expression for the status of the members.", default=".*"),
         Flag("segment", help="Network segment of the members.", default="_all", excludes=("wan",)),
     ),
+    examples=("", "-status=failed"),
 )
 
 JOIN: Final = Action(
-    "join [options] address ...", "Joins the agent to the cluster of the given addresses", _join, (*AGENT_FLAGS, FORMAT, _WAN)
+    "join [options] address ...",
+    "Joins the agent to the cluster of the given addresses",
+    _join,
+    (*AGENT_FLAGS, FORMAT, _WAN),
+    examples=("10.0.0.1",),
 )
 
 LEAVE: Final = Action("leave [options]", "Makes the agent leave the cluster and stop", _leave, (*AGENT_FLAGS, FORMAT))
@@ -129,4 +134,5 @@ FORCE_LEAVE: Final = Action(
         Flag("prune", FlagType.BOOL, "Whether to remove the member from the list of members immediately."),
     ),
     "If the member is still running, it joins again by itself.",
+    examples=("host3",),
 )

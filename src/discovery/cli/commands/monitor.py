@@ -49,4 +49,5 @@ MONITOR: Final = Action(
         Flag("log-level", help="Minimum log level: trace, debug, info, warn or err.", default="INFO"),
         Flag("log-json", FlagType.BOOL, "Whether to show each line as a JSON object."),
     ),
+    examples=("-log-level=debug",),
 )

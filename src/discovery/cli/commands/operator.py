@@ -188,6 +188,7 @@ _RAFT: Final = Group(
                 Flag("address", help="Address and port of the server."),
                 Flag("id", help="ID of the server."),
             ),
+            examples=("-address=10.0.0.3:8300",),
         ),
         "transfer-leader": Action(
             "operator raft transfer-leader [options]",
@@ -231,6 +232,7 @@ _AUTOPILOT: Final = Group(
                 ),
                 Flag("upgrade-version-tag", help="Metadata key that contains the version of a server."),
             ),
+            examples=("-min-quorum=3",),
         ),
         "state": Action(
             "operator autopilot state [options]", "Shows the state of the servers", _show_state, (*SERVER_FLAGS, FORMAT)

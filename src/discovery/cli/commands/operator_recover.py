@@ -200,6 +200,7 @@ RECOVER: Final = Action(
     "quorum may still exist. It creates a copy of the log before it changes it. Acknowledged writes may be lost; the plan "
     "says which. If logs are damaged, pass the directories of all servers, as copies from other machines if necessary. Their "
     "intact parts then become the log of the first DATA_DIR.",
+    examples=("-dry-run /var/lib/discovery",),
 )
 
 # mypy does not accept a named tuple as a callable.

@@ -104,6 +104,7 @@ STATE: Final = Group(
             ),
             "The agent of the server restarts, keeps its log and snapshots in another folder, and receives the state of the "
             "leader. The cluster loses what only this server has. It does not vote until it has the new state.",
+            examples=("host3",),
         ),
     },
 )

@@ -65,4 +65,5 @@ RTT: Final = Action(
         Flag("wan", FlagType.BOOL, "Whether to use the WAN pool. Its nodes are servers, named <node name>.<datacenter>."),
     ),
     "The default for node2 is the node of the agent.",
+    examples=("host1 host2",),
 )

@@ -127,6 +127,7 @@ SERVICES: Final = Group(
                 ),
             ),
             "The services are defined in configuration files (HCL or JSON), or by the options.",
+            examples=("-name=web -port=8080", "web.hcl"),
         ),
         "deregister": Action(
             "services deregister [options] [FILE...]",
@@ -143,6 +144,7 @@ SERVICES: Final = Group(
                     refuses_empty=True,
                 ),
             ),
+            examples=("-id=web",),
         ),
         "drain": DRAIN,
         "zombies": ZOMBIES,

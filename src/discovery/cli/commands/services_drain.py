@@ -93,4 +93,5 @@ DRAIN: Final = _DrainAction(
         Flag("detach", FlagType.BOOL, "Whether to return immediately. The agent completes the draining in either case."),
     ),
     "To cancel the draining, disable the maintenance mode of the service with `maint -disable`.",
+    examples=("web",),
 )

@@ -286,6 +286,7 @@ SNAPSHOT: Final = Group(
             _save,
             (*SERVER_FLAGS, FORMAT, Flag("append-filename", help="Additions to the file name: some of version,dc,node,status.")),
             "The file is written only if the checksums of the snapshot are correct.",
+            examples=("backup.snap",),
         ),
         "restore": Action(
             "snapshot restore [options] FILE",
@@ -303,6 +304,7 @@ SNAPSHOT: Final = Group(
                 ),
                 Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -only without making them."),
             ),
+            examples=("backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),
         "inspect": Action(
             "snapshot inspect [options] FILE",
@@ -314,6 +316,7 @@ SNAPSHOT: Final = Group(
                 Flag("kvdepth", FlagType.UINT, "Segments of a prefix, or 0 for whole keys.", default=2, needs=("kvdetails",)),
                 Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",)),
             ),
+            examples=("backup.snap",),
         ),
     },
     examples=("snapshot save backup.snap", "snapshot inspect backup.snap", "snapshot restore backup.snap"),

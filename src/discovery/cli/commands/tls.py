@@ -141,6 +141,7 @@ _CERT: Final = Group(
             ),
             "It writes the certificate to <datacenter>-<role>-<domain>-<number>.pem and the key to ...-key.pem, with the first "
             "free number.",
+            examples=("-server", "-client"),
         ),
         "renew": LazyCommand("tls_renew:RENEW", "Replaces certificates by new ones with the same key and names"),
     },

@@ -139,4 +139,5 @@ INIT: Final = Action(
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes a certificate authority and a gossip key to the "
     "current directory, and one folder for each host. Run it again with more hosts to add them to the cluster. " + _ADVICE,
+    examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )

@@ -49,4 +49,5 @@ VALIDATE: Final = Action(
     _FLAGS,
     "Pass the complete configuration of an agent, because a single file may lack required settings. The exit code is 0 if the "
     "configuration is valid, otherwise 1.",
+    examples=("/etc/discovery",),
 )

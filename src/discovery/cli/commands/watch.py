@@ -118,4 +118,5 @@ WATCH: Final = Action(
     ),
     "The data is encoded as JSON. The variable CONSUL_INDEX contains its index.",
     own_arguments=0,
+    examples=("-type=service -service=web", "-type=key -key=app/port ./reload.sh"),
 )

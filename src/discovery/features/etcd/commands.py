@@ -137,4 +137,5 @@ ETCD: Final = Action(
     f"Each flag also has a variable, such as ETCD_DATA_DIR. For settings that etcd lacks, {_OWN_PATH} names a configuration "
     f"file or directory, and {_OWN_HCL} contains HCL. A link named etcd runs this command.",
     flag_error_code=2,
+    examples=("--name=m1 --data-dir=/var/lib/etcd",),
 )

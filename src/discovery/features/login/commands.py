@@ -67,9 +67,15 @@ LOGIN: Final = Action(
         *unavailable_flags("there is no auth method of the type oidc", "oidc-callback-listen-addr"),
     ),
     "`logout` deletes the token.",
+    examples=("-method=kubernetes -bearer-token-file=jwt -token-sink-file=app.token",),
 )
 LOGOUT: Final = Action(
-    "logout [options]", "Deletes a token that `login` created", _logout, (*SERVER_FLAGS, FORMAT), "Select it with -token-file."
+    "logout [options]",
+    "Deletes a token that `login` created",
+    _logout,
+    (*SERVER_FLAGS, FORMAT),
+    "Select it with -token-file.",
+    examples=("-token-file=app.token",),
 )
 
 
@@ -119,6 +125,7 @@ def _read_config(args: Arguments, flag: str, client: Client) -> object:
 AUTH_METHOD: Final = Resource(
     name="auth-method",
     plural="auth-methods",
+    create_example="-name=ci -type=jwt -config=@ci.json",
     flags=(
         Flag("name", help="Name of the auth method."),
         DESCRIPTION,
@@ -149,6 +156,7 @@ AUTH_METHOD: Final = Resource(
 BINDING_RULE: Final = Resource(
     name="binding-rule",
     plural="binding-rules",
+    create_example="-method=ci -bind-type=service -bind-name=web",
     flags=(
         DESCRIPTION,
         Flag("selector", help="Expression that selects logins by their attributes. Default: all."),

@@ -106,6 +106,7 @@ _CONSUL: Final = Action(
     "Run it once for each new server, with the flags of `agent` and an empty data directory. -http-addr and -token are "
     "those of Consul. The command starts the server, copies all data and tells you each step. Ctrl-C undoes it until the "
     "last Consul server has stopped. Client agents continue to run.",
+    examples=("-dry-run -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",),
 )
 _ETCD: Final = Action(
     "migrate etcd [options] [-- ETCD_FLAGS]",
@@ -125,6 +126,7 @@ _ETCD: Final = Action(
     "-stop-command has neither {name} nor {host}, each run stops and starts only its own member. Ctrl-C undoes the migration "
     "until the last member has stopped.",
     own_arguments=0,
+    examples=("-dry-run -manifest=/etc/kubernetes/manifests/etcd.yaml",),
 )
 MIGRATE: Final = Group(
     "migrate",
@@ -147,4 +149,5 @@ EXPORT: Final = Action(
     ),
     "SNAPSHOT is a file of `snapshot save`, or a scheduled backup. No agent is needed. FILE contains all tokens and the key of "
     "the certificate authority.",
+    examples=("-format=consul -release=1.16.4 backup.snap for-consul.snap",),
 )

@@ -317,6 +317,7 @@ RANGE: Final = Group(
             "PREFIX ends with a slash. Clients can use the keys meanwhile. Afterwards, a transaction that has one of these keys "
             "cannot have keys of another key group. The first use ends the possibility of a rollback to a release without "
             "ranges.",
+            examples=("-max-size=8GiB vault/",),
         ),
         "list": Action("range list [options]", "Lists the ranges with their replicas and state", _list, _FLAGS),
         "update": Action(
@@ -324,6 +325,7 @@ RANGE: Final = Group(
             "Changes the settings of a ranged prefix",
             _update,
             (*_FLAGS, _REPLICAS, _MAX_SIZE, _SPLIT_SIZE),
+            examples=("-replicas=5 vault/",),
         ),
         "delete": Action(
             "range delete [options] PREFIX",
@@ -331,6 +333,7 @@ RANGE: Final = Group(
             _delete,
             (*_FLAGS, _DETACH),
             "No key is deleted. Every server needs enough memory for them.",
+            examples=("vault/",),
         ),
         "split": Action(
             "range split [options] KEY",
@@ -338,6 +341,7 @@ RANGE: Final = Group(
             _split,
             (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow a merge there again.", excludes=("detach",))),
             "KEY is the name of a key group, such as tenants/big/ under a prefix with -depth=1. The ranges are not merged again.",
+            examples=("app/m",),
         ),
         "drain": Action(
             "range drain [options] SERVER",
@@ -345,6 +349,7 @@ RANGE: Final = Group(
             _drain,
             (*_FLAGS, _DETACH, Flag("cancel", FlagType.BOOL, "Whether to allow replicas there again.", excludes=("detach",))),
             "SERVER is a name or a node ID.",
+            examples=("host3",),
         ),
         "recover": Action(
             "range recover [options]",
@@ -360,6 +365,7 @@ RANGE: Final = Group(
             ),
             "Acknowledged writes may be lost. If the failed servers can return, start them instead. The main group must have a "
             'leader: if it has lost its majority too, run "operator recover" first.',
+            examples=("-all -dry-run",),
         ),
     },
     examples=("range create -max-size=8GiB vault/", "range list", "range delete vault/"),

@@ -36,4 +36,5 @@ SQL: Final = Action(
     ),
     "STATEMENT is a SELECT statement in PostgreSQL's dialect, @FILE, or - for stdin. To list the tables and columns, run"
     ' "SELECT table_name, column_name, data_type FROM information_schema.columns".',
+    examples=("'SELECT * FROM nodes'",),
 )

@@ -110,4 +110,5 @@ DEBUG: Final = Action(
         Flag("output", help="Path of the bundle, without .tar.gz. Default: a name with the current time."),
     ),
     "The bundle contains addresses and names. Parts that cannot be read are listed in its file index.json.",
+    examples=("-config-dir=/etc/discovery",),
 )

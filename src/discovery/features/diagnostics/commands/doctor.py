@@ -40,4 +40,5 @@ DOCTOR: Final = Action(
     (*TARGET_FLAGS, FORMAT),
     "Run it on the machine of the agent, with the options of the agent, such as -config-dir. It also works without a leader "
     "or a running agent. The exit code is 2 if it finds an error.",
+    examples=("-config-dir=/etc/discovery",),
 )

@@ -60,6 +60,7 @@ TROUBLESHOOT: Final = Group(
                 FORMAT,
             ),
             "The exit code is 0 even if ports are closed.",
+            examples=("-host=10.0.0.1 -ports=8300,8301",),
         ),
     },
     examples=("troubleshoot ports -host=10.0.0.1 -ports=8300,8301",),

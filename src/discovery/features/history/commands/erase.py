@@ -75,4 +75,5 @@ ERASE: Final = Action(
         Flag("forget", FlagType.LIST, "Agent whose history no longer exists. May be repeated.", metavar="node"),
     ),
     "Fails and names the agents that have not erased the values in time. These erase them later by themselves.",
+    examples=("app/password",),
 )

@@ -76,10 +76,15 @@ HISTORY: Final = Group(
             "Shows the changes of all services, nodes, checks, recorded keys and objects",
             lambda args: _show_changes(args, {}, {}),
             LIST_FLAGS,
+            examples=("-since=10m",),
         ),
         "erase": ERASE,
         "node": Action(
-            "history node [options] NAME", "Shows the changes of a node, its services and its checks", _show_node, LIST_FLAGS
+            "history node [options] NAME",
+            "Shows the changes of a node, its services and its checks",
+            _show_node,
+            LIST_FLAGS,
+            examples=("-since=12h db1",),
         ),
         "objects": Action(
             "history objects [options]",
@@ -104,6 +109,7 @@ HISTORY: Final = Group(
                 Flag("id", help="ID of the only instance to show.", refuses_empty=True),
                 Flag("node", help="Node of the only instances to show.", refuses_empty=True),
             ),
+            examples=("web",),
         ),
     },
     examples=("history service web", "history node -since=12h db1", "history all -since=10m"),

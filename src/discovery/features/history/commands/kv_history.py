@@ -31,4 +31,5 @@ KV_HISTORY: Final = Action(
     _show_key,
     LIST_FLAGS,
     "Long values are shortened. With -format=json they are complete, in base64.",
+    examples=("app/port",),
 )

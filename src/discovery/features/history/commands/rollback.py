@@ -171,4 +171,5 @@ ROLLBACK: Final = Action(
         Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
     ),
     "Shows the difference and asks for confirmation. The key is written only if it has not changed since it was shown.",
+    examples=("app/port",),
 )

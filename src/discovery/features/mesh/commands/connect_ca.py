@@ -61,6 +61,7 @@ CA: Final = Group(
                 ),
             ),
             "A new private key rotates the root certificate.",
+            examples=("-config-file=ca.json",),
         ),
     },
     examples=("connect ca get-config", "connect ca set-config -config-file=ca.json"),

@@ -303,4 +303,4 @@ ENVOY: Final = Action(
         Flag("deregister-after-critical", help="Time after which a failed gateway is deregistered.", default="6h"),
     ),
     "The token needs service:write for the service, and read access to the upstreams, their sidecars and their nodes.",
-)  # fmt: skip
+ examples=('-sidecar-for=web',),)  # fmt: skip

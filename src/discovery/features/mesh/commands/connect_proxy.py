@@ -96,4 +96,4 @@ PROXY: Final = Action(
         Flag("pprof-addr", help="Address for profiles in Consul. It has no effect."),
     ),
     "The token needs service:write for the service, and read access to the upstreams and their nodes.",
-)  # fmt: skip
+ examples=('-sidecar-for=web',),)  # fmt: skip

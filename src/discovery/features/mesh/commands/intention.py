@@ -202,6 +202,7 @@ INTENTION: Final = Group(
                 Flag("meta", FlagType.PAIRS, "Metadata of the intention. May be repeated."),
                 Flag("replace", FlagType.BOOL, "Whether to replace an existing intention with the same source and destination."),
             ),
+            examples=("web db", "-deny '*' db"),
         ),
         "check": Action(
             "intention check [options] SRC DST",
@@ -209,6 +210,7 @@ INTENTION: Final = Group(
             _check,
             (*SERVER_FLAGS, FORMAT),
             "The exit code is 0 if the connection is allowed, 1 if it is denied, and 2 after an error.",
+            examples=("web db",),
         ),
         "match": Action(
             "intention match [options] SRC|DST",
@@ -220,10 +222,19 @@ INTENTION: Final = Group(
                 Flag("source", FlagType.BOOL, "Whether the service is the source."),
                 Flag("destination", FlagType.BOOL, "Whether the service is the destination. This is the default."),
             ),
+            examples=("db",),
         ),
-        "get": Action("intention get [options] SRC DST | ID", "Shows an intention", _get, (*SERVER_FLAGS, FORMAT)),
+        "get": Action(
+            "intention get [options] SRC DST | ID", "Shows an intention", _get, (*SERVER_FLAGS, FORMAT), examples=("web db",)
+        ),
         "list": Action("intention list [options]", "Lists all intentions", _list, (*SERVER_FLAGS, FORMAT)),
-        "delete": Action("intention delete [options] SRC DST | ID", "Deletes an intention", _delete, (*SERVER_FLAGS, FORMAT)),
+        "delete": Action(
+            "intention delete [options] SRC DST | ID",
+            "Deletes an intention",
+            _delete,
+            (*SERVER_FLAGS, FORMAT),
+            examples=("web db",),
+        ),
     },
     examples=("intention create web db", "intention check web db", "intention match db"),
 )
