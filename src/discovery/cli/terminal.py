@@ -1,4 +1,4 @@
-"""Colour and progress reports. Control sequences are written to terminals only."""
+"""Colour, progress reports and confirmations. Control sequences are written to terminals only."""
 
 import os
 import sys
@@ -6,6 +6,8 @@ import threading
 import time
 from enum import IntEnum
 from typing import Final, Self, TextIO
+
+from .errors import CommandError
 
 _DELAY_SECONDS: Final = 1.0
 _TERMINAL_INTERVAL_SECONDS: Final = 0.2
@@ -31,6 +33,15 @@ def _is_terminal(stream: TextIO) -> bool:
 def colourize(text: str, colour: Colour, stream: TextIO) -> str:
     """Return `text` for `stream`: in colour if that is a terminal and `NO_COLOR` is empty, otherwise unchanged."""
     return f"\x1b[{colour}m{text}\x1b[0m" if _is_terminal(stream) and not os.environ.get("NO_COLOR") else text
+
+
+def confirm(effect: str) -> None:
+    """Ask for a confirmation of `effect`, which begins with a verb. Raise `CommandError` unless the user types "yes"."""
+    print(f'Type "yes" to {effect}: ', end="", flush=True)
+    if not (answer := sys.stdin.readline()):
+        raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was changed.")
+    if answer.strip() != "yes":
+        raise CommandError("Nothing was changed")
 
 
 class Progress:

@@ -19,9 +19,9 @@ from discovery.cli.bulk_keys import KeyChange, decode_value, read_pairs, write_c
 from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
-from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
-from discovery.cli.terminal import Progress
+from discovery.cli.flags import Arguments, Flag, FlagType, program_name
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
+from discovery.cli.terminal import Progress, confirm
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema, SnapshotFormat
@@ -190,8 +190,21 @@ def _restore(args: Arguments) -> None:
         _restore_all(args, name)
 
 
+def _confirm(args: Arguments, effect: str) -> None:
+    """Ask only on a terminal, and never under the name `consul`: scripts for Consul expect no question."""
+    if (
+        sys.stdin
+        and sys.stdin.isatty()
+        and sys.stdout.isatty()
+        and not (args.flag("yes") or is_json(args) or program_name() == "consul")
+    ):
+        endpoint = create_client(args).endpoint
+        confirm(f"{effect} in {args.text('datacenter') or f'the datacenter of {endpoint.socket_path or endpoint.authority}'}")
+
+
 def _restore_all(args: Arguments, name: str) -> None:
     with open_archive(name) as archive, error_context("Error restoring snapshot"):
+        _confirm(args, "replace all keys, services, sessions and tokens")
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
         schema = args.load_schema()
@@ -213,6 +226,8 @@ def _restore_keys(args: Arguments, path: str) -> None:
         written = [key for key, digest in saved.items() if current.get(key) != digest]
         deleted = sorted(current.keys() - saved.keys())
         if not args.flag("dry-run"):
+            if written or deleted:
+                _confirm(args, f"write {len(written)} and delete {len(deleted)} keys")
             _write(client, read_entries(), set(written), deleted)
     result = {"Written": written, "Deleted": deleted, "Unchanged": len(saved) - len(written), "Done": not args.flag("dry-run")}
     print_result(args, _format_result(result), result)
@@ -303,6 +318,7 @@ SNAPSHOT: Final = Group(
                     metavar="kv/prefix",
                 ),
                 Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -only without making them."),
+                Flag("yes", FlagType.BOOL, "Whether to restore without a confirmation. Only a terminal is asked for one."),
             ),
             examples=("backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),

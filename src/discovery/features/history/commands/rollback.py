@@ -1,6 +1,5 @@
 """`kv rollback`: restores an earlier version of a key, unless the key changes meanwhile."""
 
-import sys
 import time
 from collections.abc import Iterator
 from itertools import chain
@@ -12,6 +11,7 @@ from discovery.cli.client import Client, error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import escape_unprintable, is_json, print_result
+from discovery.cli.terminal import confirm
 from discovery.features.history.records import Reason
 
 from .reader import SOURCE_FLAGS, Reader, Row
@@ -138,12 +138,7 @@ def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
     if entry and entry.get("Session") and not args.flag("force"):
         raise CommandError(f"Error! Session {entry['Session']} has locked this key. Release the lock, or set -force.")
     if not args.flag("yes"):
-        effect = "delete the key" if target.content.value is None else "restore this version"
-        print(f'Type "yes" to {effect}: ', end="", flush=True)
-        if not (answer := sys.stdin.readline()):
-            raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was changed.")
-        if answer.strip() != "yes":
-            raise CommandError("Nothing was changed")
+        confirm("delete the key" if target.content.value is None else "restore this version")
     elif target.doubts:
         choice = f"Choose it with -index={target.state_index}, or omit -yes" if target.state_index else "Omit -yes"
         raise CommandError(f"Error! This may not be the previous version. {choice} and confirm it. Nothing was changed.")
