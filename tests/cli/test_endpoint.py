@@ -167,9 +167,11 @@ def test_https_verifies_the_certificate_and_its_name(tls_agent: FakeAgent, certi
     assert unknown.code == 1
     assert "tls: " in unknown.err
     assert "certificate" in unknown.err
+    assert "Set -ca-file" in unknown.err
     other_name = run_query(address, CONSUL_CACERT=authority)
     assert other_name.code == 1
     assert f"IP address mismatch, certificate is not valid for '{tls_agent.address.split(':')[0]}'" in other_name.err
+    assert "Set -tls-server-name" in other_name.err
     assert tls_agent.request_lines == []
     assert run_query(address, CONSUL_CACERT=authority, CONSUL_TLS_SERVER_NAME="server.dc1.consul") == KEYS_RESULT
     flags = (f"-ca-file={authority}", "-tls-server-name=agent.example")

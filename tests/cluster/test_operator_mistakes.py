@@ -77,7 +77,8 @@ def test_finding_12_agent_without_tls_learns_the_setting(server: Agent, tmp_path
 
 def test_finding_12_command_without_certificate_learns_the_reason(server: Agent, authority: Authority) -> None:
     address = f"-http-addr=https://{server.address}:{HTTPS_PORT}"
-    assert "certificate required" in run("members", address, f"-ca-file={authority.file}", f"-tls-server-name={SERVER_NAME}")
+    advice = "certificate required. The agent requires a client certificate. Set -client-cert"
+    assert advice in run("members", address, f"-ca-file={authority.file}", f"-tls-server-name={SERVER_NAME}")
     assert find_events(server, "no certificate")[0]["@level"] == "warn"
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
+from .empty_results import EmptyResults
 from .errors import CommandError, UsageError
 from .flags import (
     HELP_FLAGS,
@@ -59,6 +60,7 @@ class Action(NamedTuple):
 
     def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "), self.example_lines)
+        empty_results = EmptyResults()
         try:
             args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments, error_code=self.flag_error_code)
             if args.positional and not self.takes_arguments:
@@ -66,13 +68,16 @@ class Action(NamedTuple):
             if reason := find_ineffective_flag(args, self.flags):
                 raise CommandError(reason)
             validate_format(args, self.flags)
-            return self.run(args._replace(load_schema=load_schema)) or 0
+            return self.run(args._replace(load_schema=load_schema, empty_results=empty_results)) or 0
         except UsageError as error:
             print(f"{error}\n\n{format_help(help_text, self.flags)}", file=sys.stderr)
             return error.code
         except CommandError as error:
             print(error, file=sys.stderr)
             return error.code
+        finally:
+            if explanation := empty_results.explain():
+                print(explanation, file=sys.stderr)
 
     def _describe_surplus(self, arguments: Sequence[str]) -> str:
         # Consul words this error differently for the agent.

@@ -20,6 +20,7 @@ from urllib.parse import quote, urlencode
 from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import hide_credentials
 
+from .empty_results import SET_TOKEN, EmptyResults
 from .endpoint import Endpoint, TlsFiles, resolve_endpoint
 from .errors import CommandError
 from .flags import Arguments
@@ -34,18 +35,36 @@ _CONNECT_SECONDS: Final = 30.0
 _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
+_WITHOUT_TOKEN: Final = ("/v1/acl/bootstrap", "/v1/acl/login")
+"""Paths whose refusals no token can prevent."""
+_SET_CA: Final = "Set -ca-file or CONSUL_CACERT to the certificate of the cluster's authority."
+_TLS_ADVICE: Final = {
+    "certificate required": "The agent requires a client certificate. "
+    "Set -client-cert and -client-key, or CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY.",
+    "unknown ca": "The agent does not trust the client certificate. Set -client-cert to one from the cluster's authority.",
+    "unable to get local issuer": _SET_CA,
+    "self-signed": _SET_CA,
+    "mismatch": "Set -tls-server-name or CONSUL_TLS_SERVER_NAME to a name in the agent's certificate.",
+    "wrong version number": "This port does not use TLS. Set -http-addr to the HTTPS port, or use http://.",
+}
+"""Next steps by a part of OpenSSL's error."""
 
 
 class RequestError(Exception):
-    """Failed request: no response, or a response with an unexpected status."""
+    """Failed request: no response, or a response with an unexpected status. `advice` is the next step, if it is known."""
+
+    def __init__(self, problem: str, advice: str = "") -> None:
+        super().__init__(f"{problem.removesuffix('.')}. {advice}" if advice else problem)
+        self.problem = problem
+        self.advice = advice
 
 
 class StatusError(RequestError):
-    def __init__(self, status: int, body: bytes) -> None:
+    def __init__(self, status: int, body: bytes, advice: str = "") -> None:
         self.status = status
         self.is_html = body.lstrip()[:20].lower().startswith((b"<!doctype", b"<html", b"<head", b"<body", b"<h1", b"<?xml"))
         self.text = "a web page, probably from another program than an agent" if self.is_html else body.decode(errors="replace")
-        super().__init__(f"Unexpected response code: {status} ({self.text})")
+        super().__init__(f"Unexpected response code: {status} ({self.text})", advice)
 
 
 class ProtocolError(OSError):
@@ -77,13 +96,14 @@ class Client(NamedTuple):
     count_bytes: Callable[[int], None] | None = None
     timeout_seconds: float | None = None
     """Time to wait for the connection, and for each part of the response."""
+    empty_results: EmptyResults | None = None
 
     def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
         """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
         return self._replace(count_bytes=count_bytes)
 
     def with_token(self, token: str) -> "Client":
-        return self._replace(endpoint=self.endpoint._replace(token=token))
+        return self._replace(endpoint=self.endpoint._replace(token=token, token_source=None))
 
     def get(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Response:
         """Send a GET request. `path` must not be escaped. Other statuses than those in `accept` raise `StatusError`."""
@@ -107,7 +127,7 @@ class Client(NamedTuple):
             with self._translate_errors("GET", target):
                 response = cleanup.enter_context(self._send("GET", target, None))
                 if response.status != 200:
-                    raise StatusError(response.status, response.readall())
+                    raise self._create_status_error(path, response.status, response.readall())
             yield io.BufferedReader(response)
 
     def download(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Iterator[bytes]:
@@ -115,18 +135,44 @@ class Client(NamedTuple):
         target = self._build_target(path, {"stale": self.stale, **(params or {})})
         with self._translate_errors("GET", target), self._send("GET", target, None) as response:
             if response.status not in accept:
-                raise StatusError(response.status, response.readall())
-            if response.status == 200:
-                yield from self._read_chunks(io.BufferedReader(response))
+                raise self._create_status_error(path, response.status, response.readall())
+            chunks = self._read_chunks(io.BufferedReader(response)) if response.status == 200 else iter(())
+            first = next(chunks, b"")
+            self._record("GET", params or {}, response, first)
+            if first:
+                yield first
+                yield from chunks
 
     def _request(self, method: str, path: str, params: Params, body: object, accept: Sequence[int]) -> Response:
         target = self._build_target(path, params)
         with self._translate_errors(method, target), self._send(method, target, body) as response:
             data = b"".join(self._read_chunks(io.BufferedReader(response)))
         if response.status not in accept:
-            raise StatusError(response.status, data)
+            raise self._create_status_error(path, response.status, data)
+        self._record(method, params, response, data)
         index = response.headers.get("x-consul-index", "0")
         return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("date", ""))
+
+    def _record(self, method: str, params: Params, response: "ResponseReader", body: bytes) -> None:
+        if self.empty_results is None or self.endpoint.token_source is None:
+            return
+        # Status 404 is an empty list of keys. A single key is refused instead of being hidden.
+        if method == "GET" and (response.status == 200 or params.get("recurse") or params.get("keys")):
+            self.empty_results.record(body, response.headers.get, self.endpoint.token_source)
+        else:
+            self.empty_results.record_content()
+
+    def _create_status_error(self, path: str, status: int, body: bytes) -> StatusError:
+        source, advice = self.endpoint.token_source, ""
+        if status != 403 or source is None:
+            return StatusError(status, body)
+        # Other errors with these words concern a token that the request names, or ACLs before their bootstrap.
+        is_unknown = body.endswith(b"ACL not found") and not (b"does not exist" in body or b"bootstrapped" in body)
+        if source and (is_unknown or (path == "/v1/acl/token/self" and b"does not exist" in body)):
+            advice = f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
+        elif not source and (is_unknown or (b"Permission denied" in body and path not in _WITHOUT_TOKEN)):
+            advice = f"No token was given. {SET_TOKEN}"
+        return StatusError(status, body, advice)
 
     def _read_chunks(self, source: IO[bytes]) -> Iterator[bytes]:
         while chunk := source.read(_CHUNK_BYTES):
@@ -159,7 +205,10 @@ class Client(NamedTuple):
             yield
         except OSError as error:
             url = hide_credentials(f"{self.endpoint.url}{target}")
-            raise RequestError(f'{method.capitalize()} "{url}": {self._describe_error(error)}') from None
+            reason, advice = self._describe_error(error), ""
+            if isinstance(error, ssl.SSLError) and self.endpoint.token_source is not None:
+                advice = next((text for cause, text in _TLS_ADVICE.items() if cause in reason), "")
+            raise RequestError(f'{method.capitalize()} "{url}": {reason}', advice) from None
 
     def _describe_error(self, error: OSError) -> str:
         if isinstance(error, ProtocolError):
@@ -192,7 +241,9 @@ class Client(NamedTuple):
 def create_client(args: Arguments) -> Client:
     """Return a client for the flags of `endpoint` and the environment. Raise `CommandError`."""
     scope = {name: args.text(flag) for flag, name in _SCOPE.items() if flag in args.values}
-    return Client(resolve_endpoint(args), scope, stale="stale" in args.values and args.flag("stale"))
+    return Client(
+        resolve_endpoint(args), scope, stale="stale" in args.values and args.flag("stale"), empty_results=args.empty_results
+    )
 
 
 @contextlib.contextmanager

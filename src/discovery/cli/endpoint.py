@@ -75,6 +75,8 @@ class Endpoint(NamedTuple):
     """`name:password` for basic authentication."""
     connect: Callable[[], socket.socket] | None = None
     """Opens each connection, instead of `host` and `port`. Child processes of the agent use it."""
+    token_source: str | None = None
+    """Flag or variable that has set `token`, or empty text if none has. None: the program chose the credentials itself."""
 
     @property
     def url(self) -> str:
@@ -93,12 +95,12 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     # A command with `-grpc-addr` also uses these flags for gRPC.
     if scheme != "https" and "grpc-addr" not in args.values and (flag := next(filter(args.text, _TLS_FLAGS), "")):
         raise CommandError(f"Cannot specify -{flag} for an address without TLS! Pass -http-addr=https://HOST:PORT.")
-    token, user = settings.token(), os.environ.get("CONSUL_HTTP_AUTH")
+    (token, source), user = settings.token(), os.environ.get("CONSUL_HTTP_AUTH")
     if scheme == "unix":
-        return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user)
+        return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user, token_source=source)
     host, port = _split_host_port(rest.rstrip("/"), 443 if scheme == "https" else 80)
     tls = settings.tls() if scheme == "https" else None
-    return Endpoint(host=host, port=port, authority=rest.rstrip("/"), tls=tls, token=token, user=user)
+    return Endpoint(host=host, port=port, authority=rest.rstrip("/"), tls=tls, token=token, user=user, token_source=source)
 
 
 def resolve_tls_files(args: Arguments) -> TlsFiles:
@@ -137,15 +139,15 @@ class _Settings:
         except ValueError:
             raise CommandError(f'{_ERROR_PREFIX}could not parse {variable}: "{text}" is neither true nor false') from None
 
-    def token(self) -> str:
-        """Return the token. Flags take precedence over the environment, and files over literal tokens."""
-        sources: tuple[tuple[str, Callable[[str], str]], ...] = (
-            (self._given.text("token-file"), _read_token_file),
-            (self._given.text("token"), str),
-            (self._environment.get("CONSUL_HTTP_TOKEN_FILE", ""), _read_token_file),
-            (self._environment.get("CONSUL_HTTP_TOKEN", ""), str),
-        )
-        return next((read(text) for text, read in sources if text), "")
+    def token(self) -> tuple[str, str]:
+        """Return the token and its source. Flags take precedence over the environment, and files over literal tokens."""
+        for source in ("-token-file", "-token", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN"):
+            if text := self._given.text(source[1:]) if source.startswith("-") else self._environment.get(source, ""):
+                if not source.lower().endswith("file"):
+                    return text, source
+                token = _read_token_file(text)
+                return token, f"{source}={text}" if token else ""
+        return "", ""
 
     def tls(self) -> TlsFiles:
         return TlsFiles(

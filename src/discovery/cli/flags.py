@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.go_text import parse_bool
 
+from .empty_results import EmptyResults
 from .errors import CommandError
 
 if TYPE_CHECKING:
@@ -125,6 +126,8 @@ class Arguments(NamedTuple):
     """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
     load_schema: LoadSchema = lack_schema
     """Imports the declarations of all features."""
+    empty_results: EmptyResults | None = None
+    """Observer for the clients of a running command."""
 
     def flag(self, name: str) -> bool:
         value = self.values[name]

@@ -1,0 +1,58 @@
+"""Explanation of a result that is empty because of ACLs, for all commands."""
+
+import json
+from collections.abc import Callable
+from typing import Final
+
+SET_TOKEN: Final = "Set -token-file or CONSUL_HTTP_TOKEN."
+_MAX_EMPTY_BYTES: Final = 2048
+"""Size from which a response counts as not empty without being decoded."""
+
+
+class EmptyResults:
+    """Observer of the responses that one command receives."""
+
+    def __init__(self) -> None:
+        self._explanation = ""
+        self._is_certain = False
+        self._has_content = False
+
+    def record(self, body: bytes, get_header: Callable[[str], str | None], token_source: str) -> None:
+        """Record the response to a read. `token_source` is empty without a token."""
+        if not _is_empty(body):
+            self.record_content()
+        elif get_header("X-Consul-Results-Filtered-By-ACLs") == "true":
+            self._is_certain = True
+            self._explanation = f"Results are filtered by ACLs, and no token was given. {SET_TOKEN}"
+            if token_source:
+                self._explanation = (
+                    f"Results are filtered by ACLs: the token from {token_source} may not read them. "
+                    '"discovery acl token read -self" shows its policies.'
+                )
+        elif not (token_source or self._is_certain) and get_header("X-Consul-Default-ACL-Policy") == "deny":
+            # Agents do not tell a caller without a token whether anything is missing.
+            self._explanation = f"Results may be filtered by ACLs, and no token was given. {SET_TOKEN}"
+
+    def record_content(self) -> None:
+        """Record that the command has a result, or is no query."""
+        self._has_content = True
+
+    def explain(self) -> str:
+        """Return a line for stderr, or empty text."""
+        return self._explanation if self._is_certain or not self._has_content else ""
+
+
+def _is_empty(body: bytes) -> bool:
+    """Return whether a response is missing, an empty collection, or an object whose lists are all empty."""
+    if len(body) > _MAX_EMPTY_BYTES:
+        return False
+    try:
+        document = json.loads(body or b"null")
+    except ValueError:
+        return False
+    # The list of services has the tags of each service, which may be empty too. Pages have further fields.
+    if isinstance(document, dict) and 0 < len(lists := [each for each in document.values() if isinstance(each, list)]) < len(
+        document
+    ):
+        return not any(lists)
+    return document in (None, [], {})
