@@ -40,7 +40,9 @@ def test_data_directory_in_use_is_refused(agent: Agent, tmp_path: Path) -> None:
 
 def test_port_in_use_is_named_in_error(agent: Agent, tmp_path: Path) -> None:
     second = Agent(tmp_path, "n2", "-server", "-bootstrap", address=agent.address)
-    assert f"can't open RPC on {agent.address}:{SERVER_PORT}: Address already in use" in start_error(second)
+    error = start_error(second)
+    assert f"can't open RPC on {agent.address}:{SERVER_PORT}: Address already in use" in error
+    assert "discovery doctor" in error
 
 
 def test_data_directory_of_another_node_is_refused(agent: Agent, tmp_path: Path) -> None:
