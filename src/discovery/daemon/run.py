@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
     """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
-    print("==> Starting Consul agent...", flush=True)
+    print("==> Starting discovery agent...", flush=True)
     try:
         logs = Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))
     except (ValueError, OSError) as error:
@@ -177,6 +177,7 @@ class _Process:
         if url := self._find_home_url(options):
             rows["Web UI"] = url
         lines = "".join(f"{name:>18}: {value}\n" for name, value in rows.items())
+        # Programs that start an agent wait for the last line, so it keeps Consul's words.
         print(f"{lines}\n==> Log data will now stream in as it occurs:\n\n==> Consul agent running!", flush=True)
 
     def _find_home_url(self, options: Options) -> str:
