@@ -162,7 +162,13 @@ class Server:
         self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
         book = self.raft_node.addresses
         self._quorum = QuorumMonitor(
-            self.replica, ping=self._ping, address_of=book.find, name_of=self._find_name, is_replaced=book.is_replaced, log=log
+            self.replica,
+            ping=self._ping,
+            address_of=book.find,
+            name_of=self._find_name,
+            is_replaced=book.is_replaced,
+            has_clients=lambda: self._listener.has_clients(),
+            log=log,
         )
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()

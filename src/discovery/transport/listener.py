@@ -125,6 +125,10 @@ class Listener:
         self._tasks.spawn(keep_running(self._accept_connections, self._socket))
         return bound
 
+    def has_clients(self) -> bool:
+        """Return whether a message has arrived on any open connection."""
+        return any(not slot.is_silent for slots in self._slots.values() for slot in slots)
+
     async def stop_listening(self) -> None:
         """Refuse new connections. Established ones stay open."""
         await self._tasks.cancel_all()

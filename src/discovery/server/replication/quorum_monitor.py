@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from discovery.model.identifiers import Address, ServerId
+from discovery.model.records import NO_INCOMING_CONNECTIONS
 from discovery.model.server_members import is_placeholder
 from discovery.telemetry import fields
 from discovery.transport.rpc.client import NoReply, RpcError
@@ -16,6 +17,8 @@ RECOVERY_ADVICE: Final = (
     'start all servers; if too few have an intact log, stop all and see "discovery operator recover -help", which may lose writes'
 )
 _INTERVAL_SECONDS: Final = 1.0
+_CHECKS_WITHOUT_CLIENTS: Final = 5
+"""Checks after which another voter should have connected: it pings this server too, or has a leader that sends heartbeats."""
 
 
 class QuorumMonitor:
@@ -29,6 +32,7 @@ class QuorumMonitor:
         address_of: Callable[[ServerId], Address],
         name_of: Callable[[ServerId], str],
         is_replaced: Callable[[ServerId], bool],
+        has_clients: Callable[[], bool],
         log: logging.Logger,
     ) -> None:
         self._replica = replica
@@ -36,6 +40,8 @@ class QuorumMonitor:
         self._address_of = address_of
         self._name_of = name_of
         self._is_replaced = is_replaced
+        self._has_clients = has_clients
+        self._checks_without_clients = 0
         self._log = log
         self.reason = ""
         """Result of the last check, for error messages. Empty while there is a leader."""
@@ -48,7 +54,7 @@ class QuorumMonitor:
             # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
             has_leader = replica.known_leader and replica.last_contact() < 2 * _INTERVAL_SECONDS
             if has_leader or not replica.configuration.voters():
-                self.reason = ""
+                self.reason, self._checks_without_clients = "", 0
             else:
                 await self._check_voters()
 
@@ -69,7 +75,14 @@ class QuorumMonitor:
         ):
             if servers:
                 reason += f"; {text}: {', '.join(sorted(map(self._name_of, servers)))}"
-        if 2 * len(reachable - empty - placeholders) > len(voters):
+        has_majority = 2 * len(reachable - empty - placeholders) > len(voters)
+        expects_clients = has_majority and len(voters) > 1 and not self._has_clients()
+        self._checks_without_clients = self._checks_without_clients + 1 if expects_clients else 0
+        if self._checks_without_clients >= _CHECKS_WITHOUT_CLIENTS:
+            reason += f"; {NO_INCOMING_CONNECTIONS} at {self._address_of(self._replica.server_id)}"
+            if reason != self.reason:
+                self._log.warning("no incoming connections, open the server port in the firewall", extra=fields(reason=reason))
+        elif has_majority:
             reason += "; waiting for an election"
         elif 2 * len(set(voters) - empty - placeholders) <= len(voters):
             if reason != self.reason:
