@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
+from discovery.model.records import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority
@@ -206,6 +208,57 @@ def test_lost_quorum_names_the_missing_servers(tmp_path: Path) -> None:
         text = examine(survivor)["error raft"]
     assert "reaches 1 of 3 servers" in text
     assert all(server.address in text for server in lost)
+
+
+def test_closed_server_port_is_the_first_error_without_a_token(tmp_path: Path, start: Start) -> None:
+    acl = '-hcl=acl { enabled=true default_policy="deny" tokens { agent_recovery="recovery-secret" } }'
+    flags = ("-server", "-bootstrap-expect=3", acl, '-hcl=performance { rpc_hold_timeout="10ms" }')
+    # Only its gossip listens on the address that this server advertises.
+    address = fresh_address()
+    addresses = (f"-bind={fresh_address()}", f"-serf-lan-bind={address}", f"-advertise={address}")
+    start(Agent(tmp_path, "s2", *flags, *addresses, address=address))
+    server = Agent(tmp_path, "s1", *flags, f"-retry-join={address}")
+    assert f"Port 8300 of {address} does not answer" in examine(server)["warning ports"]
+    start(server)
+    until(lambda: len(server.http("GET", "/v1/agent/members?token=recovery-secret")) == 2, "the join")
+    report = examine(server)
+    assert list_errors(report) == ["ports"]
+    assert re.search(r"Port 8300 of s2 .* Open TCP port 8300 in the firewall", report["error ports"])
+    assert 'error in "ports" first' in report["skipped raft"]
+    assert "recovery-secret" not in "".join(report.values())
+
+
+def test_recovery_token_is_not_sent_to_another_agent(tmp_path: Path, fake_agent: FakeAgent) -> None:
+    fake_agent.set_response("GET /v1/agent/self", b"Permission denied", 403)
+    examine(Agent(tmp_path, "new", '-hcl=acl { tokens { agent_recovery="secret" } }'), f"-http-addr={fake_agent.address}")
+    assert not any("X-Consul-Token" in request.headers for request in fake_agent.requests)
+
+
+def test_server_without_incoming_connections_is_told_to_open_its_port(server: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Target, "read_leader_error", lambda _target: f"No cluster leader ({NO_INCOMING_CONNECTIONS})")
+    assert "Open TCP port 8300 in the firewall of this machine" in examine(server)["error ports"]
+
+
+def test_service_that_acls_keep_out_of_the_catalog_is_an_error(tmp_path: Path, start: Start) -> None:
+    acl = '-hcl=acl { enabled=true default_policy="deny" tokens { master="root" agent="root" } }'
+    services = '-hcl=services = [{ name="web" }, { name="db" token="root" }]'
+    agent = start(Agent(tmp_path, "acl", "-dev", acl, services)).ready()
+    until(lambda: agent.http("GET", "/v1/catalog/service/db?token=root"), "the service with a token")
+    report = examine(agent, "-token=root")
+    assert list_errors(report) == ["services"]
+    assert "not in the catalog: web. Give each service a token" in report["error services"]
+    rules = 'agent_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+    agent.http("PUT", "/v1/acl/policy?token=root", {"Name": "no-nodes", "Rules": rules})
+    token = agent.http("PUT", "/v1/acl/token?token=root", {"Policies": [{"Name": "no-nodes"}]})["SecretID"]
+    report = examine(agent, f"-token={token}")
+    assert (list_errors(report), "node:read" in report["skipped services"]) == ([], True)
+
+
+def test_failed_server_has_no_negative_time() -> None:
+    failed = {"Name": "s3", "Healthy": False, "Voter": True, "SerfStatus": "failed", "LastContact": "-1ns", "LastIndex": 0}
+    finding = next(_check_health({"Servers": [failed], "FailureTolerance": 0}))
+    assert finding.text == "Server s3 is unhealthy: failed in gossip, no contact with the leader."
+    assert finding.action.startswith("Start it")
 
 
 def test_equal_findings_become_one(tmp_path: Path) -> None:

@@ -40,16 +40,21 @@ def check_agent(target: Target) -> Findings:
         release = target.description["Member"].get("Tags", {}).get(RELEASE_TAG)
         program = f" It runs discovery {release}." if release else ""
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
+        if refusal := target.token_error:
+            text = f"Only the recovery token of the configuration works, so some checks are skipped: {refusal.text}"
+            action = refusal.advice or "Correct the other problems first. Then pass a token with agent:read in -token-file."
+            yield Finding(Level.ERROR if target.client.endpoint.token else Level.SKIPPED, text, action, is_symptom=True)
     elif isinstance(error, OtherNodeError):
         yield Finding(Level.ERROR, str(error), "Pass all options of the agent, including -node, or correct -http-addr.")
     elif isinstance(error, StatusError) and error.status == 403 and target.is_responding:
         if target.client.endpoint.token:
-            action = "The token needs agent:read, and a server must confirm it. Only acl.tokens.agent_recovery works without one."
+            action = f"{error.advice} The token needs agent:read, and a server must confirm it.".lstrip()
+            action += " Only acl.tokens.agent_recovery works without one."
         else:
             action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
         yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action, is_symptom=True)
     else:
-        yield Finding(Level.ERROR, f"Cannot query the agent: {error}", _suggest_action(str(error)))
+        yield Finding(Level.ERROR, f"Cannot query the agent: {error.problem}", error.advice or _suggest_action(error.problem))
 
 
 def _suggest_action(error: str) -> str:

@@ -13,10 +13,11 @@ from discovery.membership.pool import split_address
 from discovery.model.capabilities import is_unavailable
 from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.errors import RequestFailed
-from discovery.model.records import COMMITS_STALLED
+from discovery.model.records import COMMITS_STALLED, NO_INCOMING_CONNECTIONS
 from discovery.model.server_members import is_read_replica
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
+from .ports import has_closed_port
 from .ranges import check_ranges
 from .target import Target
 
@@ -100,8 +101,13 @@ def _check_health(health: dict[str, Any]) -> Findings:
     servers = health["Servers"] or []
     for server in servers:
         if not server["Healthy"]:
-            state = f"{server['SerfStatus']} in gossip, last contact {server['LastContact']}, log index {server['LastIndex']}"
-            yield Finding(Level.WARNING, f"Server {server['Name']} is unhealthy: {state}.", "Run this command on that server.")
+            # Like Consul, the API reports a missing contact as a negative duration.
+            state = f"last contact {server['LastContact']}, log index {server['LastIndex']}"
+            state = "no contact with the leader" if server["LastContact"].startswith("-") else state
+            action = "Run this command on that server." if server["SerfStatus"] == "alive" else "Start it, or repair its network."
+            yield Finding(
+                Level.WARNING, f"Server {server['Name']} is unhealthy: {server['SerfStatus']} in gossip, {state}.", action
+            )
     if health["FailureTolerance"] > 0:
         voters = sum(server["Voter"] for server in servers)
         kind = "servers" if voters == len(servers) else "voters"
@@ -158,10 +164,16 @@ def _check_states(target: Target) -> Findings:
 
 
 def _explain_missing_leader(target: Target) -> Finding:
-    text = f"The cluster has no leader.{_read_reason(target)}"
+    reason = target.read_leader_error()
+    text = "The cluster has no leader." + (f' A request fails with "{reason}".' if reason else "")
+    if NO_INCOMING_CONNECTIONS in reason or has_closed_port(target):
+        return Finding(Level.ERROR, text, "Open the server port of each server in its firewall.", is_symptom=True)
     peers: list[str] = target.client.get("/v1/status/peers").json() or []
     if not peers:
-        return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", f"{_CHECK_JOIN} Check bootstrap_expect.")
+        action = f"{_CHECK_JOIN} Check bootstrap_expect."
+        if "cannot be reached" in reason:
+            action = "Start the server that cannot be reached. If it runs, open that TCP port in its firewall."
+        return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", action)
     errors = try_connections(split_address(peer, Ports().server) for peer in peers)
     if missing := [peer for peer, error in zip(peers, errors, strict=True) if error]:
         return Finding(
@@ -172,12 +184,3 @@ def _explain_missing_leader(target: Target) -> Finding:
         )
     action = "Wait a few seconds for an election. Then run this command on each server to check certificates, disks and ports."
     return Finding(Level.ERROR, f"{text} All servers accept connections.", action)
-
-
-def _read_reason(target: Target) -> str:
-    """Return a sentence with the error of a request that needs the leader, in which a server states what it waits for."""
-    try:
-        target.client.get("/v1/operator/raft/configuration")
-    except RequestError as error:
-        return f' A request fails with "{error.text if isinstance(error, StatusError) else error}".'
-    return ""

@@ -7,7 +7,7 @@ from typing import Final
 from discovery.cli.client import RequestError, StatusError
 from discovery.telemetry.logs import describe_error
 
-from . import agent, clocks, cluster, gossip, ports, resources
+from . import agent, clocks, cluster, gossip, ports, resources, services
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
@@ -23,6 +23,7 @@ _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
     "descriptors": resources.check_descriptors,
     "members": cluster.check_members,
     "raft": cluster.check_raft,
+    "services": services.check_services,
 }
 """Checks by topic, with causes before their effects."""
 
@@ -59,7 +60,7 @@ def _collect(check: Findings) -> list[Finding]:
             found.append(finding)
     except (RequestError, OSError, ValueError) as error:
         if isinstance(error, StatusError) and error.status == 403:
-            action = "It needs agent:read, node:read, operator:read and keyring:read."
+            action = "It needs agent:read, node:read, service:read, operator:read and keyring:read."
             found.append(Finding(Level.SKIPPED, f"The token does not allow the whole check: {error.text}", action))
         else:
             action = "Correct the other problems first. If this one remains, read the log of the agent."

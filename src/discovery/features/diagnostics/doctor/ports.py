@@ -3,12 +3,16 @@
 import errno
 import socket
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from discovery.config.addresses import UNIX_PREFIX
+from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
+from discovery.membership.pool import split_address
 from discovery.model.identifiers import join_host_port
+from discovery.model.records import NO_INCOMING_CONNECTIONS
 
 from .findings import SUBJECTS, Finding, Findings, Level
 from .target import Target
@@ -28,21 +32,66 @@ def check_ports(target: Target) -> Findings:
         yield from _check_server_ports(target)
     elif target.options:
         yield from _check_listeners(target.options)
+    if target.options and not target.list_servers():
+        yield from _check_join_addresses(target.options)
+
+
+def _try_servers(servers: list[dict[str, Any]]) -> Iterator[tuple[dict[str, Any], str, bool]]:
+    """Yield each server whose server port is unreachable, with the error and whether its gossip port accepts connections."""
+    errors = try_connections(
+        (server["Addr"], int(port)) for server in servers for port in (server["Tags"]["port"], server["Port"])
+    )
+    for server, error, gossip_error in zip(servers, errors[::2], errors[1::2], strict=True):
+        if error:
+            yield server, error, not gossip_error
+
+
+def has_closed_port(target: Target) -> bool:
+    """Return whether a server runs, but this machine cannot reach its server port."""
+    return any(is_running for _, _, is_running in _try_servers(target.list_servers()))
 
 
 def _check_server_ports(target: Target) -> Findings:
     servers = target.list_servers()
-    addresses = [(server["Addr"], int(server["Tags"]["port"])) for server in servers]
-    errors = try_connections(addresses)
-    for server, address, error in zip(servers, addresses, errors, strict=True):
-        if error:
+    unreachable = list(_try_servers(servers))
+    for server, error, is_running in unreachable:
+        port = int(server["Tags"]["port"])
+        if is_running:
+            text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
+            action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr of that server."
+            yield Finding(Level.ERROR, text, action, f"{server['Name']} ({server['Addr']})")
+        else:
             action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
-            subject = f"server {server['Name']} at {join_host_port(*address)}"
+            subject = f"server {server['Name']} at {join_host_port(server['Addr'], port)}"
             yield Finding(Level.ERROR, f"This machine cannot reach {SUBJECTS}: {error}.", action, subject)
-    if not servers:
+    if not unreachable and _lacks_incoming_connections(target):
+        port = int(target.description["Member"]["Tags"]["port"])
+        text = f"This server reaches the other servers, but none of them connects to its port {port}."
+        yield Finding(Level.ERROR, text, f"Open TCP port {port} in the firewall of this machine for all agents.")
+    elif not servers:
         yield Finding(Level.SKIPPED, "No running server is known.")
-    elif not any(errors):
+    elif not unreachable:
         yield Finding(Level.OK, "The server port of each running server is reachable.")
+
+
+def _lacks_incoming_connections(target: Target) -> bool:
+    """Ask the server itself, because a connection from its own machine passes most firewalls."""
+    return bool(target.description) and target.is_server and NO_INCOMING_CONNECTIONS in target.read_leader_error()
+
+
+def _check_join_addresses(options: Options) -> Findings:
+    """Warn about closed ports before gossip knows the servers. A join address may also be that of a client agent."""
+    port, servers = options.ports.server, []
+    for address in (*options.retry_join, *options.start_join):
+        # The check of gossip reports invalid addresses.
+        with suppress(ValueError):
+            if not is_cloud_join(address):
+                host, gossip_port = split_address(address, options.ports.serf_lan)
+                servers.append({"Addr": host, "Port": gossip_port, "Tags": {"port": port}})
+    for server, error, is_running in _try_servers(servers):
+        if is_running:
+            text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
+            yield Finding(Level.WARNING, text, f"If that is a server, open TCP port {port} in its firewall.", server["Addr"])
 
 
 def _check_listeners(options: Options) -> Findings:

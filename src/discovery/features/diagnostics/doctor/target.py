@@ -45,6 +45,9 @@ class Target:
         """Response of `/v1/agent/self`. Empty if the request failed."""
         self.members: list[dict[str, Any]] = []
         self.agent_error: RequestError | None = None
+        self.token_error: StatusError | None = None
+        """Refusal of the given token, if the recovery token was used instead."""
+        self._agent_client = self.client
         try:
             self._read_agent()
         except RequestError as error:
@@ -61,14 +64,32 @@ class Target:
             self.config_error = error
 
     def _read_agent(self) -> None:
-        description = self.client.get("/v1/agent/self").json()
+        try:
+            description = self.client.get("/v1/agent/self").json()
+        except StatusError as error:
+            if error.status not in (403, 500) or not (token := self._find_recovery_token()):
+                raise
+            self._agent_client = self.client.with_token(token)
+            try:
+                description = self._agent_client.get("/v1/agent/self").json()
+            except StatusError:
+                raise error from None
+            self.token_error = error
         if not isinstance(description, dict) or not description.keys() >= {"Config", "DebugConfig", "Member", "Stats"}:
             raise RequestError("unexpected response, not the description of an agent")
         name = description["Config"]["NodeName"]
         if self.options and name != self.options.node_name:
             raise OtherNodeError(f"The agent at {self.client.endpoint.url} is {name}, expected {self.options.node_name}.")
         self.description = description
-        self.members = self.client.get("/v1/agent/members").json() or []
+        self.members = self._agent_client.get("/v1/agent/members").json() or []
+
+    def _find_recovery_token(self) -> str:
+        """Return the recovery token of the configuration. Empty if the client has the address of a different agent."""
+        if not (options := self.options):
+            return ""
+        endpoint = self.client.endpoint
+        own = (options.advertise_addr, *options.addresses.http, *options.addresses.https, "127.0.0.1", "::1", "localhost")
+        return options.acl.tokens.agent_master if endpoint.socket_path or endpoint.host in own else ""
 
     @property
     def is_responding(self) -> bool:
@@ -84,6 +105,14 @@ class Target:
         """Return the members that are alive and are servers."""
         return [member for member in self.members if get_type(member) == "server" and get_status(member) == "alive"]
 
+    def read_leader_error(self) -> str:
+        """Return the error of a request that needs the leader, in which a server states what it waits for. Empty: no error."""
+        try:
+            self.client.get("/v1/operator/raft/configuration")
+        except RequestError as error:
+            return error.text if isinstance(error, StatusError) else error.problem
+        return ""
+
     def find_data_dir(self) -> Path | None:
         """Return the data directory, or None if it is unknown, unused or on a different machine."""
         if self.options:
@@ -98,7 +127,7 @@ class Target:
 
     def read_gauges(self, name: str) -> list[dict[str, Any]]:
         """Return the agent's gauges with this name after their prefix. Raise `RequestError`."""
-        gauges = self.client.get("/v1/agent/metrics").json()["Gauges"] if self.description else []
+        gauges = self._agent_client.get("/v1/agent/metrics").json()["Gauges"] if self.description else []
         return [gauge for gauge in gauges if gauge["Name"].endswith(name)]
 
 

@@ -1,0 +1,55 @@
+"""Check that the catalog has the services of the agent."""
+
+import time
+from typing import Final
+
+from discovery.model.identifiers import fold
+
+from .findings import Finding, Findings, Level, format_names
+from .target import Target
+
+_SYNC_SECONDS: Final = 1.0
+"""Time that a new service gets to reach the catalog."""
+
+
+def check_services(target: Target) -> Findings:
+    if not target.description:
+        return
+    node, stats = target.description["Config"]["NodeName"], target.description["Stats"]
+    if not (total := int(stats["agent"]["services"])):
+        yield Finding(Level.OK, "The agent has no services.")
+        return
+    local = _list_local(target)
+    # Without node:read, the catalog seems to lack all services.
+    if local and not any(member["Name"] == node for member in target.client.get("/v1/agent/members").json() or []):
+        local = set()
+    if missing := _find_missing(target, node, local):
+        time.sleep(_SYNC_SECONDS)
+        missing = _find_missing(target, node, missing & _list_local(target))
+    has_acls = stats["consul"]["acl"] != "disabled"
+    if missing:
+        action = 'The log of the agent has the reason, after "failed to sync changes".'
+        if has_acls:
+            action = (
+                "Give each service a token with service:write, in its definition or in "
+                "acl.tokens.config_file_service_registration, and reload. "
+                'The log of the agent has the reason, after "blocked by ACLs" or "failed to sync changes".'
+            )
+        yield Finding(Level.ERROR, f"Services of this agent are not in the catalog: {format_names(missing)}.", action)
+    elif local:
+        yield Finding(Level.OK, f"Services of this agent in the catalog: {len(local)}.")
+    if has_acls and total > len(local):
+        text = f"The token may not read {total - len(local)} of the agent's services."
+        yield Finding(Level.SKIPPED, text, "It needs service:read and node:read.")
+
+
+def _list_local(target: Target) -> set[str]:
+    return set(target.client.get("/v1/agent/services").json())
+
+
+def _find_missing(target: Target, node: str, service_ids: set[str]) -> set[str]:
+    if not service_ids:
+        return set()
+    entry = target.client.get(f"/v1/catalog/node/{node}").json() or {}
+    registered = set(map(fold, entry.get("Services") or ()))
+    return {each for each in service_ids if fold(each) not in registered}
