@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.go_text import parse_bool
 
+from .empty_results import EmptyResults
 from .errors import CommandError
 
 if TYPE_CHECKING:
@@ -102,6 +103,8 @@ class CommandHelp(NamedTuple):
     """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     description: str = ""
     """Text without indentation. Long lines are wrapped."""
+    examples: Sequence[str] = ()
+    """Command lines without the program's name."""
 
 
 LoadSchema: TypeAlias = Callable[[], "Schema"]
@@ -123,6 +126,8 @@ class Arguments(NamedTuple):
     """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
     load_schema: LoadSchema = lack_schema
     """Imports the declarations of all features."""
+    empty_results: EmptyResults | None = None
+    """Observer for the clients of a running command."""
 
     def flag(self, name: str) -> bool:
         value = self.values[name]
@@ -223,10 +228,16 @@ def format_help(help_text: CommandHelp, flags: Sequence[Flag]) -> str:
     parts = [f"Usage: {program_name()} {help_text.usage}"]
     if help_text.description:
         parts.append("\n".join(_wrap(line, "  ", _DESCRIPTION_WIDTH) for line in help_text.description.strip("\n").split("\n")))
-    for group in sorted({flag.group for flag in flags}, key=lambda group: (group != HTTP_OPTIONS, group)):
+    if help_text.examples:
+        parts.append(format_examples(help_text.examples))
+    for group in sorted({flag.group for flag in flags}, key=lambda group: (group != COMMAND_OPTIONS, group)):
         parts.append(group)
         parts += [_format_flag(flag) for flag in sorted(flags, key=lambda flag: flag.name) if flag.group == group]
     return "\n\n".join(parts)
+
+
+def format_examples(examples: Sequence[str]) -> str:
+    return "  For example:\n\n" + "\n".join(f"      $ {program_name()} {example}" for example in examples)
 
 
 def _wrap(text: str, indent: str, width: int) -> str:
