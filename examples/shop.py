@@ -6,7 +6,8 @@ from typing import Any
 
 import aiohttp
 
-from discovery.client import Resolver, Service, register_asgi
+from discovery_client import RegistrationMiddleware, Service
+from discovery_client.aiohttp import Middleware
 
 PORT = int(os.environ.get("PORT", "8001"))
 
@@ -19,7 +20,7 @@ class Shop:
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "lifespan":
             await receive()
-            async with aiohttp.ClientSession(middlewares=[Resolver()], raise_for_status=True) as self.session:
+            async with aiohttp.ClientSession(middlewares=[Middleware()], raise_for_status=True) as self.session:
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
             await send({"type": "lifespan.shutdown.complete"})
@@ -33,4 +34,4 @@ class Shop:
             return {"shop": PORT, **await response.json()}
 
 
-app = register_asgi(Shop(), Service("shop", PORT, check={"Interval": "1s"}))
+app = RegistrationMiddleware(Shop(), Service("shop", PORT, check={"Interval": "1s"}))

@@ -5,8 +5,8 @@ import os
 import httpx
 from flask import Flask
 
-from discovery.client import Service, register_wsgi
-from discovery.client.httpx import Transport
+from discovery_client import Service, register_wsgi
+from discovery_client.httpx import Transport
 
 PORT = int(os.environ.get("PORT", "8002"))
 

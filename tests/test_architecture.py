@@ -19,7 +19,6 @@ PACKAGES: dict[str, set[str]] = {
     "model": set(),
     "tasks": {"model"},
     "testing": set(),
-    "client": set(),
     "telemetry": {"tasks"},
     "raft": {"model"},
     "gossip": {"model"},
@@ -44,7 +43,7 @@ PACKAGES: dict[str, set[str]] = {
     },
     "__main__": {"cli", "daemon", "features", "model"},
 }  # fmt: skip
-"""Packages of the core, and the packages that each of them may import. Features may import all but `__main__` and `client`."""
+"""Packages of the core, and the packages that each of them may import. Features may import all but `__main__`."""
 
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
@@ -75,7 +74,7 @@ SYSTEM_SOURCES = re.compile(
 )
 """What `tasks/runtime.py` or the event loop provide instead, so that a simulation can replace it."""
 OTHER_PROCESSES = (
-    "cli", "client", "testing", "features.diagnostics", "features.history.commands", "features.mesh.proxy",
+    "cli", "testing", "features.diagnostics", "features.history.commands", "features.mesh.proxy",
     "features.migration.from_consul", "features.migration.from_etcd", "features.migration.takeover", "features.ranges.commands",
     "features.sql",
 )  # fmt: skip
@@ -138,8 +137,7 @@ def require_no_cycle(imports: Mapping[str, set[str]]) -> None:
 def test_source_has_at_most_twenty_packages() -> None:
     packages = {name.partition(".")[0] for name in MODULES}
     assert packages == {*PACKAGES, "features"}
-    # `client` is a library for other programs, and not a part of the agent.
-    assert len(packages - {"__main__", "client"}) <= 20
+    assert len(packages - {"__main__"}) <= 20
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -177,7 +175,7 @@ def test_every_folder_of_features_is_declared() -> None:
 @pytest.mark.parametrize("name", [feature.name for feature in FEATURES])
 def test_feature_imports_only_the_core_and_the_features_that_it_requires(name: str) -> None:
     feature = next(feature for feature in FEATURES if feature.name == name)
-    allowed = {*PACKAGES, *(f"features.{other}" for other in (name, *feature.requires))} - {"__main__", "client"}
+    allowed = {*PACKAGES, *(f"features.{other}" for other in (name, *feature.requires))} - {"__main__"}
     modules = [module for module in MODULES if is_below(module, [f"features.{name}"])]
     assert [(module, other) for module in modules for other in list_own_imports(module) if not is_below(other, allowed)] == []
 

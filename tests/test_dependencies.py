@@ -80,8 +80,6 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
                 allowed |= list_names(EXTRAS[extra])
         if path == source / "features/mesh/leader/vault.py":
             allowed |= list_names(EXTRAS["vault"])
-        if path == source / "client/httpx.py":
-            allowed.add("httpx")
         for module in list_imports(path):
             assert allowed & set(map(normalize, distributions[module])), (
                 f"{path} imports {module}, which is not installed with it"
@@ -102,7 +100,8 @@ def test_install_command_names_the_interpreter_and_the_libraries(monkeypatch: py
 
 
 INSTALL_BY_NAME = re.compile(
-    r"""(?:pipx?3? (?:install|run)|uv (?:add|tool install|tool run)|uvx) (?:-\S+ )*['"]?discovery(?:[-_]agent)?(?![\w/*-])"""
+    r"""(?:pipx?3? (?:install|run)|uv (?:add|tool install|tool run)|uvx) (?:-\S+ )*['"]?"""
+    r"""discovery(?:[-_]agent)?(?:[-_]client)?(?![\w/*-])"""
     r"|\bdiscovery(?:[-_]agent)?\[[a-z{]"
 )
 

@@ -6,7 +6,8 @@ from typing import Any
 
 from aiohttp import web
 
-from discovery.client import Service, register_aiohttp, register_asgi, register_wsgi
+from discovery_client import RegistrationMiddleware, Service, register_wsgi
+from discovery_client.aiohttp import register_aiohttp
 
 PORT = int(os.environ["PORT"])
 SERVICE = Service(
@@ -22,6 +23,15 @@ def create_flask() -> Any:
     app.add_url_rule("/", "pid", lambda: str(os.getpid()))
     # Flask adds middleware by replacing this method, which mypy refuses. The test must use the form that users write.
     app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]
+    return app
+
+
+def create_fastapi() -> Any:
+    from fastapi import FastAPI
+
+    app = FastAPI()
+    app.add_middleware(RegistrationMiddleware, service=SERVICE)
+    app.get("/")(lambda: os.getpid())
     return app
 
 
@@ -48,7 +58,7 @@ def create_django_asgi() -> Any:
     from django.core.asgi import get_asgi_application
 
     configure_django()
-    return register_asgi(get_asgi_application(), SERVICE)
+    return RegistrationMiddleware(get_asgi_application(), SERVICE)
 
 
 def create_aiohttp() -> web.Application:

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of `discovery.client`."""
+"""Fixtures for the tests of `discovery_client`."""
 
 import uuid
 from collections.abc import Iterator

@@ -2,15 +2,17 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from discovery.client import Agent
+from discovery_client import AsyncClient, Client
 
 from ..cluster import agents
+from ..docs.pages import DOCS
 from ..peers.test_consul import ConsulAgent, run_agent
 from ..transport.peers import needs
 
@@ -26,8 +28,11 @@ class Server:
         self.process = process
         self.address = f"{process.address}:8500"
 
-    def connect(self, token: str = TOKEN) -> Agent:
-        return Agent(self.address, token=token)
+    def connect(self, token: str = TOKEN) -> AsyncClient:
+        return AsyncClient(self.address, token=token)
+
+    def connect_synchronously(self, token: str = TOKEN) -> Client:
+        return Client(self.address, token=token)
 
     def http(self, method: str, path: str, body: object = None) -> Any:
         return self.process.http(method, f"{path}{'&' if '?' in path else '?'}token={TOKEN}", body)
@@ -55,6 +60,12 @@ def run_server(folder: Path, kind: str = "discovery") -> Iterator[Server]:
         server = Server(process)
         server.wait_until_ready()
         yield server
+
+
+def read_examples(heading: str) -> list[str]:
+    """Return the Python code in a section of the library's page."""
+    section = (DOCS / "python-client.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"(?s)```python\n(.*?)```", section)
 
 
 async def until(probe: Callable[[], object], what: str) -> None:

@@ -1,12 +1,12 @@
-"""Requests of the library's `Agent`."""
+"""Requests of the library's `AsyncClient`."""
 
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from discovery.client import Agent, AgentUnavailable, PermissionDenied
 from discovery.testing import run_agent
+from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied
 from tests.ports import free_port
 from tests.transport.certificates import Authority
 
@@ -17,7 +17,7 @@ async def test_agent_sends_current_token_and_exact_key(tmp_path: Path, monkeypat
     with run_agent({"acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "secret"}}}) as running:
         monkeypatch.setenv("CONSUL_HTTP_ADDR", running.environment["CONSUL_HTTP_ADDR"])
         monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", str(token_file))
-        async with Agent() as agent:
+        async with AsyncClient() as agent:
             with pytest.raises(PermissionDenied, match="status 403"):
                 await agent.request("PUT", f"/v1/kv/{key}", data="1")
             token_file.write_text("secret\n")
@@ -25,12 +25,12 @@ async def test_agent_sends_current_token_and_exact_key(tmp_path: Path, monkeypat
             assert (missing.status, missing.index > 0) == (404, True)
             assert (await agent.request("PUT", f"/v1/kv/{key}", data="1", params={"cas": 0})).body is True
             assert (await agent.request("GET", "/v1/kv/", params={"keys": ""})).body == [key]
-        async with Agent(token="secret\n") as agent:
+        async with AsyncClient(token="secret\n") as agent:
             assert (await agent.request("GET", "/v1/kv/", params={"keys": ""})).body == [key]
 
 
 async def test_closed_port_is_reported_with_its_address() -> None:
-    async with Agent(f"127.0.0.1:{free_port()}") as agent:
+    async with AsyncClient(f"127.0.0.1:{free_port()}") as agent:
         with pytest.raises(AgentUnavailable, match=agent.address):
             await agent.request("GET", "/v1/status/leader")
 
@@ -38,7 +38,7 @@ async def test_closed_port_is_reported_with_its_address() -> None:
 @pytest.mark.parametrize("address", ["ftp://host", "http://", "host:port"])
 def test_invalid_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError):
-        Agent(address)
+        AsyncClient(address)
 
 
 async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,8 +53,10 @@ async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: P
             for name, value in {**variables, "TLS_SERVER_NAME": "agent.test"}.items():
                 monkeypatch.setenv(f"CONSUL_{name}", value)
             for address in (f"127.0.0.1:{port}", socket):
-                async with Agent(address) as agent:
+                async with AsyncClient(address) as agent:
                     assert (await agent.request("GET", "/v1/catalog/datacenters")).body == ["dc1"]
-            async with Agent(f"127.0.0.1:{port}", tls_server_name="other.test") as agent:
+                with Client(address) as client:
+                    assert client.request("GET", "/v1/catalog/datacenters").body == ["dc1"]
+            async with AsyncClient(f"127.0.0.1:{port}", tls_server_name="other.test") as agent:
                 with pytest.raises(AgentUnavailable, match="certificate"):
                     await agent.request("GET", "/v1/catalog/datacenters")

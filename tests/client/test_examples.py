@@ -12,10 +12,9 @@ from typing import Any
 import httpx
 import pytest
 
-from discovery.client import Agent as Connection
-from discovery.client import Resolver
-from discovery.client.httpx import Transport
 from discovery.testing import Agent, ApiError, Ports, run_agent
+from discovery_client import Client, Resolver
+from discovery_client.httpx import Transport
 from tests.ports import free_port
 from tests.transport.peers import find, needs
 
@@ -62,7 +61,7 @@ def test_instances_are_replaced_under_load_without_a_failed_request(kind: str, t
         old = [start(name) for name in COMMANDS]
         wait_for(lambda: list_ports("passing") == [server.port for server in old], "the first instances")
 
-        resolver = Resolver(Connection(agent.url, token=agent.token), timeout=WAIT_SECONDS)
+        resolver = Resolver(Client(agent.url, token=agent.token), timeout=WAIT_SECONDS)
         stack.callback(resolver.close)
         client = stack.enter_context(httpx.Client(transport=Transport(resolver), timeout=WAIT_SECONDS))
         offers: list[Any] = []

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from discovery.client import Service, register_asgi
+from discovery_client import RegistrationMiddleware, Service
 
 
 @pytest.fixture(autouse=True)
 def capture_warnings(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.WARNING, "discovery.client")
+    caplog.set_level(logging.WARNING, "discovery_client")
 
 
 @pytest.mark.parametrize("field", [{"tags": [1]}, {"meta": {"version": 1}}, {"weight": 0}, {"weight": 65536}, {"weight": 0.5}])
@@ -31,7 +31,7 @@ async def test_server_without_lifespan_events_gets_one_warning(caplog: pytest.Lo
     async def app(scope: Any, receive: Any, send: Any) -> None:
         paths.append(scope["path"])
 
-    registered = register_asgi(app, Service("web", 80))
+    registered = RegistrationMiddleware(app, Service("web", 80))
     for path in ("/a", "/b"):
         await registered({"type": "http", "path": path}, None, None)
     assert paths == ["/a", "/b"]

@@ -9,8 +9,8 @@ from typing import Any
 import psutil
 import pytest
 
-from discovery.client import Service
 from discovery.testing import Agent, run_agent
+from discovery_client import Service
 from tests.ports import free_port
 
 from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
@@ -20,12 +20,14 @@ SERVERS = {
     "aiohttp": APPLICATIONS,
     "aiohttp-uvloop": f"{APPLICATIONS} uvloop",
     "uvicorn": f"{UVICORN} --factory {APPLICATIONS}:create_django_asgi",
+    "fastapi": f"{UVICORN} --factory {APPLICATIONS}:create_fastapi",
     "uvicorn-workers": f"{UVICORN} --workers 2 --factory {APPLICATIONS}:create_django_asgi",
     "gunicorn": f"{GUNICORN} --workers 2 {APPLICATIONS}:create_django_wsgi()",
     "gunicorn-preload": f"{GUNICORN} --workers 2 --threads 2 --preload {APPLICATIONS}:create_flask()",
     "gunicorn-uvicorn": (
         f"{GUNICORN} --graceful-timeout 1000 -k uvicorn.workers.UvicornWorker {APPLICATIONS}:create_django_asgi()"
     ),
+    "gunicorn-gevent": f"{GUNICORN} -k gevent {APPLICATIONS}:create_flask()",
     "gunicorn-restarts": f"{GUNICORN} --max-requests 3 {APPLICATIONS}:create_flask()",
 }
 
@@ -64,6 +66,17 @@ def test_server_accepts_connections_after_its_deregistration(agent: Agent, kind:
         # A second signal ends the draining. It must reach the processes that have loaded the application.
         (server.signal_all if kind == "gunicorn" else server.process.send_signal)(signal.SIGINT)
         server.process.wait(WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("kind", ["fastapi", "gunicorn-gevent"])
+def test_server_deregisters_and_stops_at_sigterm(agent: Agent, kind: str, tmp_path: Path) -> None:
+    with serve(agent, kind, tmp_path) as server:
+        wait_until_passing(agent, tmp_path)
+        assert server.read_process_id()
+        server.process.terminate()
+        # Gunicorn would kill a worker that misses the signal after 120 seconds.
+        server.process.wait(WAIT_SECONDS / 2)
+        wait_for(lambda: not list_instances(agent, tmp_path), "the deregistration")
 
 
 def list_workers(server: Server) -> set[int]:

@@ -1,9 +1,8 @@
-"""Requests to service names with aiohttp and httpx, against real servers and real instances."""
+"""Requests to service names with aiohttp, httpx and requests, against real servers and real instances."""
 
 import asyncio
 import io
 import os
-import re
 import signal
 import ssl
 import subprocess
@@ -20,17 +19,19 @@ from typing import Any
 import aiohttp
 import httpx
 import pytest
+import requests
 
-from discovery.client import Agent, NoInstance, Resolver
-from discovery.client.httpx import AsyncTransport, Transport
+from discovery_client import Client, Resolver
+from discovery_client.aiohttp import Middleware
+from discovery_client.httpx import AsyncTransport, Transport
+from discovery_client.requests import Session
 
-from ..docs.pages import DOCS
 from ..ports import free_port
 from ..transport.certificates import Authority
-from .servers import TOKEN, Server, run_server, until
+from .servers import TOKEN, Server, read_examples, run_server, until
 
-LIBRARIES = ["aiohttp", "httpx", "httpx-async"]
-ERRORS = (aiohttp.ClientConnectionError, httpx.TransportError)
+LIBRARIES = ["aiohttp", "httpx", "httpx-async", "requests"]
+ERRORS = (aiohttp.ClientConnectionError, httpx.TransportError, requests.ConnectionError)
 Send = Callable[..., Awaitable[int]]
 """Function that takes a URL, a method and a body, and returns the port of the instance that has responded."""
 
@@ -85,11 +86,14 @@ def start_backend() -> Iterator[Callable[..., Backend]]:
 
 
 @asynccontextmanager
-async def open_client(library: str, agent: Agent, tls: ssl.SSLContext | None = None, **options: Any) -> AsyncIterator[Send]:
+async def open_client(library: str, agent: Client, authority: str = "", **options: Any) -> AsyncIterator[Send]:
     resolver = Resolver(agent, **{"timeout": 90, "idle_seconds": 120, **options})
-    verify = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if authority:
+        verify.load_verify_locations(authority)
     async with AsyncExitStack() as cleanup:
-        session = await cleanup.enter_async_context(aiohttp.ClientSession(middlewares=[resolver]))
+        session = await cleanup.enter_async_context(aiohttp.ClientSession(middlewares=[Middleware(resolver)]))
+        adapted = cleanup.enter_context(Session(resolver))
         settings: dict[str, Any] = {"follow_redirects": True, "timeout": 90}
         blocking = cleanup.enter_context(httpx.Client(transport=Transport(resolver, verify=verify), **settings))
         client = await cleanup.enter_async_context(
@@ -97,6 +101,8 @@ async def open_client(library: str, agent: Agent, tls: ssl.SSLContext | None = N
         )
 
         async def send(url: str, method: str = "GET", body: Any = None) -> int:
+            if library == "requests":
+                return int((await asyncio.to_thread(adapted.request, method, url, data=body, verify=authority or True)).text)
             if library == "httpx":
                 return int((await asyncio.to_thread(blocking.request, method, url, content=body)).text)
             if library == "httpx-async":
@@ -129,7 +135,7 @@ async def test_requests_follow_weights_and_health(server: Server, start_backend,
     server.register(name, critical.port, "critical")
     server.register(name, unweighted.port, "warning", Weights={"Passing": 9, "Warning": 0})
     url = f"http://{name}.service.consul/a%2Fb?c=d"
-    async with open_client(library, server.connect()) as send:
+    async with open_client(library, server.connect_synchronously()) as send:
         counts = Counter([await send(url) for _ in range(80)])
         assert counts.keys() == {large.port, warning.port}
         assert 56 <= counts[large.port] <= 64
@@ -144,7 +150,7 @@ async def test_url_selects_tag_datacenter_and_port(server: Server, start_backend
     tagged, plain, other = (start_backend() for _ in range(3))
     server.register(name.upper(), tagged.port, Tags=["V1.2"])
     server.register(name.upper(), plain.port)
-    async with open_client(library, server.connect()) as send:
+    async with open_client(library, server.connect_synchronously()) as send:
         for suffix in ("consul", "consul.", "dc1.consul", "dc1.dc.consul"):
             assert {await send(f"http://v1.2.{name}.service.{suffix}/") for _ in range(4)} == {tagged.port}
         assert await send(f"http://{name}.service.consul:{other.port}/") == other.port
@@ -159,11 +165,11 @@ async def test_refused_request_goes_to_another_instance(server: Server, start_ba
     server.register(name, backend.port)
     for _ in range(3):
         server.register(name, free_port(), Tags=["dead"], Weights={"Passing": 10000, "Warning": 1})
-    async with open_client(library, server.connect()) as send:
+    async with open_client(library, server.connect_synchronously()) as send:
         body = b"order" if library == "httpx-async" else io.BytesIO(b"order")
         assert await send(f"http://{name}.service.consul/", "POST", body) == backend.port
         assert [body for _, _, body in backend.requests] == [b"order"]
-        with pytest.raises((aiohttp.ClientConnectorError, httpx.ConnectError)):
+        with pytest.raises((aiohttp.ClientConnectorError, httpx.ConnectError, requests.ConnectionError)):
             await send(f"http://dead.{name}.service.consul/")
 
 
@@ -171,7 +177,7 @@ async def test_refused_request_goes_to_another_instance(server: Server, start_ba
 async def test_only_idempotent_request_is_repeated(server: Server, start_backend, name: str, library: str) -> None:
     backend, url = start_backend(), f"http://{name}.service.consul/"
     server.register(name, backend.port)
-    async with open_client(library, server.connect()) as send:
+    async with open_client(library, server.connect_synchronously()) as send:
         await send(url)
         backend.drops = 2
         await send(url, "PUT", b"put")
@@ -192,9 +198,7 @@ async def test_certificate_must_have_the_service_name(server: Server, start_back
     backend = start_backend(tls)
     server.register(name, backend.port)
     server.register(f"other-{name}", backend.port)
-    trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trust.load_verify_locations(authority.file)
-    async with open_client(library, server.connect(), trust) as send:
+    async with open_client(library, server.connect_synchronously(), authority.file) as send:
         assert await send(f"https://{name}.service.consul/") == backend.port
         # The open connection has the right address, but was verified for another name.
         with pytest.raises(ERRORS, match="CERTIFICATE_VERIFY_FAILED"):
@@ -203,14 +207,14 @@ async def test_certificate_must_have_the_service_name(server: Server, start_back
 
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_error_says_why_there_is_no_instance(server: Server, name: str, library: str) -> None:
-    url, errors = f"http://{name}.service.consul/", (NoInstance, httpx.ConnectError)
-    async with open_client(library, server.connect()) as send:
+    url, errors = f"http://{name}.service.consul/", (aiohttp.ClientConnectionError, httpx.ConnectError, requests.ConnectionError)
+    async with open_client(library, server.connect_synchronously()) as send:
         with pytest.raises(errors, match=f"{name}.service.consul has no healthy instance"):
             await send(url)
-    async with open_client(library, server.connect(str(uuid.uuid4()))) as send:
+    async with open_client(library, server.connect_synchronously(str(uuid.uuid4()))) as send:
         with pytest.raises(errors, match=r"cannot look up .* 403: .*ACL not found"):
             await send(url)
-    async with open_client(library, Agent(f"127.0.0.1:{free_port()}"), timeout=0.1) as send:
+    async with open_client(library, Client(f"127.0.0.1:{free_port()}"), timeout=0.1) as send:
         with pytest.raises(errors, match=r"cannot look up .*: the agent"):
             await send(url)
 
@@ -218,7 +222,7 @@ async def test_error_says_why_there_is_no_instance(server: Server, name: str, li
 async def test_unused_watch_ends_and_starts_again(server: Server, start_backend, name: str) -> None:
     first, second, url = start_backend(), start_backend(), f"http://{name}.service.consul/"
     server.register(name, first.port)
-    async with open_client("aiohttp", server.connect(), idle_seconds=0.1) as send:
+    async with open_client("aiohttp", server.connect_synchronously(), idle_seconds=0.1) as send:
         assert await send(url) == first.port
         await until(lambda: not list_watches(name), "the watch to end")
         server.deregister(name, first.port)
@@ -230,7 +234,7 @@ async def test_last_list_is_used_while_the_agent_is_away(tmp_path: Path, start_b
     first, second, url = start_backend(), start_backend(), f"http://{name}.service.consul/"
     with run_server(tmp_path) as server:
         server.register(name, first.port)
-        agent = server.connect(
+        agent = server.connect_synchronously(
             server.create_token("read", f'service "{name}" {{ policy = "read" }} node "apps" {{ policy = "read" }}')
         )
         async with open_client("aiohttp", agent) as send, open_client("httpx", agent, idle_seconds=0.1) as send_rarely:
@@ -249,10 +253,11 @@ async def test_last_list_is_used_while_the_agent_is_away(tmp_path: Path, start_b
 
 FORKING = """
 import os, sys, httpx
-from discovery.client.httpx import Transport
+from discovery_client.httpx import Transport
+from discovery_client.requests import Session
 
-url, first, second, change = sys.argv[1:]
-client = httpx.Client(mounts={"all://*.consul": Transport()}, timeout=90)
+library, url, first, second, change = sys.argv[1:]
+client = httpx.Client(mounts={"all://*.consul": Transport()}, timeout=90) if library == "httpx" else Session()
 assert client.get(url).text.strip() == first
 child = os.fork()
 if child:
@@ -263,12 +268,13 @@ sys.exit(child and os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
-def test_both_processes_see_changes_after_a_fork(server: Server, start_backend, name: str) -> None:
+@pytest.mark.parametrize("library", ["httpx", "requests"])
+def test_both_processes_see_changes_after_a_fork(server: Server, start_backend, name: str, library: str) -> None:
     first, second = start_backend(), start_backend()
     server.register(name, first.port)
     change = f"http://{server.address}/v1/catalog/register?token={TOKEN}"
     subprocess.run(
-        [sys.executable, "-c", FORKING, f"http://{name}.service.consul/", str(first.port), str(second.port), change],
+        [sys.executable, "-c", FORKING, library, f"http://{name}.service.consul/", str(first.port), str(second.port), change],
         input=f'{{"Node": "apps", "Address": "127.0.0.1", "Service": {{"Service": "{name}", "Port": {second.port}}}}}',
         env={**os.environ, "CONSUL_HTTP_ADDR": server.address, "CONSUL_HTTP_TOKEN": TOKEN},
         text=True,
@@ -280,21 +286,16 @@ def test_both_processes_see_changes_after_a_fork(server: Server, start_backend, 
 async def test_examples_of_the_page_work(server: Server, start_backend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
-    page, examples = (DOCS / "python-client.md").read_text(), dict[str, Any]()
-    for title in ("Call a service", "Watch services and keys", "Hold a lock"):
-        for code in re.findall(r"(?s)```python\n(.*?)```", page.split(f"\n## {title}\n")[1].split("\n## ")[0]):
-            exec(code, examples)
+    examples = dict[str, Any]()
+    for code in read_examples("Call a service"):
+        exec(code, examples)
     backend = start_backend()
     server.register("web", backend.port)
     with closing(examples["resolver"]):
         texts = [
             await examples["fetch_with_aiohttp"](),
             examples["fetch_with_httpx"](),
+            examples["fetch_with_requests"](),
             await examples["fetch_with_async_httpx"](),
         ]
-    assert list(map(int, texts)) == 3 * [backend.port]
-    server.http("PUT", "/v1/kv/color", b"blue")
-    await examples["wait_for_color"](b"blue")
-    tokens: asyncio.Queue[int] = asyncio.Queue()
-    await examples["run_alone"](tokens.put)
-    assert tokens.get_nowait() > 0
+    assert list(map(int, texts)) == 4 * [backend.port]

@@ -7,7 +7,7 @@ import sys
 _LATE_THREAD = """
 import signal, socket, threading
 from unittest import mock
-from discovery.client.signals import SignalDelay
+from discovery_client.signals import SignalDelay
 
 loop, wakeup = socket.socketpair()
 wakeup.setblocking(False)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client import AgentError, Entry, Instance, PermissionDenied, watch_key, watch_prefix, watch_service
+from discovery_client import AgentError, Entry, Instance, PermissionDenied
 
 from .servers import Server, run_server, until
 
@@ -17,7 +17,7 @@ def get_value(entry: Entry | None) -> bytes | None:
 
 async def test_service_watch_yields_only_changes_of_healthy_instances(server: Server, name: str) -> None:
     async with server.connect() as agent:
-        lists = watch_service(agent, name, tag="a", datacenter="dc1")
+        lists = agent.services.watch(name, tag="a", datacenter="dc1")
         assert await anext(lists) == []
         following = asyncio.ensure_future(anext(lists))
         await asyncio.to_thread(server.register, name, 1, "critical", Tags=["a"])
@@ -31,7 +31,7 @@ async def test_service_watch_yields_only_changes_of_healthy_instances(server: Se
 async def test_key_and_prefix_watches_yield_writes_and_deletions(server: Server, name: str) -> None:
     key = f"{name}/a b?#é"
     async with server.connect() as agent:
-        entries, trees = watch_key(agent, key), watch_prefix(agent, f"{name}/")
+        entries, trees = agent.kv.watch(key), agent.kv.watch_prefix(f"{name}/")
         assert (await anext(entries), await anext(trees)) == (None, {})
         for value in (b"", b"\xff"):
             await agent.request("PUT", f"/v1/kv/{key}", data=value)
@@ -45,7 +45,7 @@ async def test_key_and_prefix_watches_yield_writes_and_deletions(server: Server,
 async def test_watch_raises_when_its_token_is_deleted(server: Server, name: str) -> None:
     token = server.create_token(name, f'key "{name}" {{ policy = "read" }}')
     async with server.connect(token) as agent:
-        entries = watch_key(agent, name)
+        entries = agent.kv.watch(name)
         assert await anext(entries) is None
         accessor = (await agent.request("GET", "/v1/acl/token/self")).body["AccessorID"]
         server.http("DELETE", f"/v1/acl/token/{accessor}")
@@ -61,7 +61,7 @@ async def test_watch_continues_after_a_restart_with_lower_indexes(tmp_path: Path
             server.http("PUT", "/v1/kv/color", b"blue")
             server.http("DELETE", "/v1/kv/color")
         async with server.connect() as agent:
-            entries = watch_key(agent, "color", on_error=errors.append)
+            entries = agent.kv.watch("color", on_error=errors.append)
             assert await anext(entries) is None
             server.process.kill()
             shutil.rmtree(server.process.data_dir)
@@ -81,7 +81,7 @@ async def test_watch_follows_an_index_that_a_snapshot_lowers(tmp_path: Path) -> 
         async with server.connect() as agent:
             snapshot = (await agent.request("GET", "/v1/snapshot", timeout=90)).body
             server.http("PUT", "/v1/kv/color", b"new")
-            entries = watch_key(agent, "color")
+            entries = agent.kv.watch("color")
             assert get_value(await anext(entries)) == b"new"
             following = asyncio.ensure_future(anext(entries))
             await agent.request("PUT", "/v1/snapshot", data=snapshot, timeout=90)

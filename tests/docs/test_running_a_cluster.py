@@ -111,6 +111,8 @@ def provide_releases(work: Path, source: Path) -> None:
         module.write_text(module.read_text().replace(f'"{__version__}"', f'"{version}"'))
         shutil.rmtree(source / "build", ignore_errors=True)
         subprocess.run([sys.executable, "-c", build, work / folder], cwd=source, stdout=subprocess.DEVNULL, check=True)
+    library = shutil.copytree(ROOT / "packaging/python-client", source / "library")
+    subprocess.run([sys.executable, "-c", build, work / "release"], cwd=library, stdout=subprocess.DEVNULL, check=True)
 
 
 def prepare_machines(folder: Path, hosts: Network) -> str:

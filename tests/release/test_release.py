@@ -35,6 +35,7 @@ from .debian_root import DebianRoot, bootstrap, find_mirror, run
 PROJECT = Path(__file__).parents[2]
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
 WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
+LIBRARY = f"discovery_agent_client-{__version__}-py3-none-any.whl"
 SOURCE = f"discovery_agent-{__version__}.tar.gz"
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -97,7 +98,7 @@ def test_release_has_all_files_with_checksums(dist: Path) -> None:
     (package,) = dist.glob("discovery_*.deb")
     verified = run("sha256sum", "--check", "SHA256SUMS", folder=dist).splitlines()
     assert set(verified) == {
-        f"{name}: OK" for name in (ARCHIVE, WHEEL, SOURCE, package.name, "Containerfile", "docker-entrypoint.sh")
+        f"{name}: OK" for name in (ARCHIVE, WHEEL, LIBRARY, SOURCE, package.name, "Containerfile", "docker-entrypoint.sh")
     }
 
 

@@ -12,7 +12,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Final
 
-_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+QUIT_SIGNAL: Final[int] = getattr(signal, "SIGQUIT", 3)
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, QUIT_SIGNAL)
 _STOP_SIGNALS_TO_ZERO: Final = bytes.maketrans(bytes(_STOP_SIGNALS), bytes(len(_STOP_SIGNALS)))
 _RELEASED: Final = b"\xff"
 """Byte that marks the end of the delay among the signal numbers. The thread that reads them may run much later."""
@@ -21,7 +22,7 @@ _RELEASED: Final = b"\xff"
 class SignalDelay:
     """Handlers that pass stop signals to `notify` instead of the server, until `release`. `notify` must be reentrant.
 
-    It has no effect if it is created outside the main thread, where servers handle no signals.
+    It has no effect if it is created outside the main thread, where servers handle no signals, or without POSIX signals.
     """
 
     def __init__(self, notify: Callable[[int], None]) -> None:
@@ -29,6 +30,8 @@ class SignalDelay:
         self._process_id = os.getpid()
         self._is_delaying = True
         self._wakeup_descriptors: list[int] = []
+        if os.name != "posix":
+            return
         self._install()
         # With `--preload`, Gunicorn's master replaces the handlers after it has loaded the application, and then forks.
         os.register_at_fork(after_in_parent=self._install)
@@ -39,7 +42,8 @@ class SignalDelay:
         for descriptor in self._wakeup_descriptors:
             os.write(descriptor, _RELEASED)
         for number in filter(None, numbers):
-            signal.pthread_kill(threading.main_thread().ident or 0, number)
+            # Not `pthread_kill`: gevent replaces the IDs of threads.
+            os.kill(os.getpid(), number)
 
     def _is_active(self) -> bool:
         # A forked process inherits the handlers, but not the thread that would release the signal.

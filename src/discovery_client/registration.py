@@ -1,9 +1,9 @@
 """Registration of the running process as an instance of a service."""
 
-import asyncio
 import atexit
 import hashlib
 import ipaddress
+import json
 import logging
 import os
 import re
@@ -11,20 +11,19 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-from yarl import URL
-
-from .agent import Agent, AgentError, ApiError, PermissionDenied
-from .signals import SignalDelay
+from .clients import Client, require_synchronous
+from .connection import AgentError, ApiError, PermissionDenied, log, read_flag
+from .services import Address
+from .signals import QUIT_SIGNAL, SignalDelay
 from .workers import WorkerGroup
-
-log = logging.getLogger("discovery.client")
 
 _CHECK: Final = {"Name": "HTTP", "Interval": "5s", "Timeout": "5s", "DeregisterCriticalServiceAfter": "1m"}
 _POLL_SECONDS: Final = 2.0
@@ -35,9 +34,10 @@ _HANDOVER_POLL_SECONDS: Final = 0.1
 _EXIT: Final = 0
 """Stop request of a server that has ended. The other requests are signal numbers."""
 
-# A process that is forked during a request would inherit its connection, and locks of the resolver or of imports.
+# A process that is forked during a request would inherit locks of the resolver or of imports.
 _no_fork: Final = threading.Lock()
-os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_no_fork.release)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_no_fork.release)
 
 
 @dataclass(frozen=True)
@@ -56,9 +56,11 @@ class Service:
     health_path: str = ""
     check: Mapping[str, Any] = field(default_factory=dict)
     drain_seconds: float = 3.0
-    agent: Agent = field(default_factory=Agent)
+    enabled: bool = True
+    client: Client = field(default_factory=Client)
 
     def __post_init__(self) -> None:
+        require_synchronous(self.client)
         if not self.name:
             raise ValueError("the service name is empty")
         if not isinstance(self.port, int) or not 0 < self.port < 65536:
@@ -73,6 +75,13 @@ class Service:
             raise ValueError(f"invalid weight {self.weight!r}: expected a number from 1 to 65535")
         if not re.fullmatch(r"[\w-]+", self.name, re.ASCII):
             log.warning("callers may not reach %r by a host name: use only ASCII letters, digits, - and _", self.name)
+
+    def is_enabled(self) -> bool:
+        """Return whether an application that starts now is registered. Tests set `DISCOVERY_REGISTER=false`."""
+        if self.enabled and read_flag("DISCOVERY_REGISTER", default=True):
+            return True
+        log.debug("%s is not registered, because `enabled` or DISCOVERY_REGISTER is false", self.instance_id)
+        return False
 
     @cached_property
     def instance_id(self) -> str:
@@ -94,10 +103,13 @@ class Registration:
     def __init__(self, service: Service) -> None:
         self.has_served = False
         self._service = service
-        self._agent = service.agent.copy()
-        self._group = WorkerGroup(_digest(f"{service.agent.address} {service.instance_id}"))
+        self._request = partial(service.client.request, timeout=_REQUEST_SECONDS)
+        self._group = WorkerGroup(_digest(f"{service.client.address} {service.instance_id}"))
         self._process_id = os.getpid()
         self._is_registered = False
+        self._state = ""
+        """Subject of the last log line."""
+        self._has_warned = False
         self._stop_requests: SimpleQueue[int] = SimpleQueue()
         self._signals = SignalDelay(self._stop_requests.put)
         self._thread = threading.Thread(target=self._run, name="discovery-registration", daemon=True)
@@ -129,23 +141,52 @@ class Registration:
 
     def _keep_registered(self) -> int:
         """Return the first stop request."""
-        last_failure = ""
         while True:
             try:
-                self._call(self._register)
-                last_failure = ""
+                with _no_fork:
+                    # The first registration is unconditional, because it may replace the definition of an older version.
+                    if not (self._is_registered and self._report_health()):
+                        self._register()
             # No failure may end this thread: the instance would never be registered again.
             except Exception as error:
-                if repr(error) != last_failure:
-                    log.warning("cannot register %s, will retry every %g s: %s", self._service.instance_id, _POLL_SECONDS, error)
-                last_failure = repr(error)
+                advice = (
+                    f"; the token needs service:write for {self._service.name}" if isinstance(error, PermissionDenied) else ""
+                )
+                self._report(
+                    repr(error), f"cannot be registered, will retry every {_POLL_SECONDS:g} s: {error}{advice}", is_bad=True
+                )
             if (request := self._wait(_POLL_SECONDS)) is not None:
                 return request
             self._group.refresh()
 
-    def _call(self, requests: Callable[[], Coroutine[None, None, None]]) -> None:
-        with _no_fork:
-            asyncio.run(requests())
+    def _report(self, state: str, text: str, *, is_bad: bool = False) -> None:
+        """Log a change of state. The end of a problem is a warning too, because Python hides lower levels by default."""
+        if state != self._state:
+            log.log(logging.WARNING if is_bad or self._has_warned else logging.INFO, "%s %s", self._service.instance_id, text)
+            self._state, self._has_warned = state, is_bad or (self._has_warned and state != "passing")
+
+    def _report_health(self) -> bool:
+        """Log the result of the checks. Return whether the agent has the instance."""
+        try:
+            response = self._request("GET", f"/v1/agent/health/service/id/{self._service.instance_id}")
+            if response.status == 404:
+                return False
+            health = response.body
+        except ApiError as error:
+            # This endpoint reports the states warning and critical as error statuses.
+            if error.status not in (429, 503) or not error.text.startswith("{"):
+                raise
+            health = json.loads(error.text)
+        failing = [check for check in health["Checks"] or () if check["Status"] == "critical"]
+        if not failing:
+            self._report("passing", "is registered and passes its check")
+        elif any("_maintenance" in check["CheckID"] for check in failing):
+            self._report("maintenance", "is in maintenance, and gets no requests", is_bad=True)
+        # A new check is critical and has no output until it has run.
+        elif output := failing[0]["Output"].strip():
+            advice = f"Check that the server listens on port {self._service.port}, at the address that callers get"
+            self._report("critical", f"fails its check, and gets no requests: {output}. {advice}", is_bad=True)
+        return True
 
     def _wait(self, seconds: float) -> int | None:
         try:
@@ -155,7 +196,7 @@ class Registration:
 
     def _drain(self, first: int) -> list[int]:
         """Let the server work while callers learn of the deregistration. Return the signals that the server gets afterwards."""
-        urgent = first if first == signal.SIGQUIT else None
+        urgent = first if first == QUIT_SIGNAL else None
 
         def pause(seconds: float) -> None:
             nonlocal urgent
@@ -175,80 +216,74 @@ class Registration:
             # The remaining members may have exited without a signal, or been killed.
             self._deregister_if_last()
         # Uvicorn's worker for Gunicorn does not stop at SIGQUIT, so it needs the first signal too.
-        if urgent == signal.SIGQUIT != first:
-            return [first, signal.SIGQUIT]
+        if urgent == QUIT_SIGNAL != first:
+            return [first, QUIT_SIGNAL]
         return [first if urgent is None else urgent]
 
-    async def _register(self) -> None:
+    def _register(self) -> None:
         service = self._service
-        async with self._agent as agent:
-            # The first registration is unconditional, because it may replace the definition of an older version.
-            if self._is_registered:
-                known = await agent.request("GET", f"/v1/agent/service/{service.instance_id}", timeout=_REQUEST_SECONDS)
-                if known.status != 404:
-                    return
-            address = service.address or _find_own_address(agent)
-            host = address or await _read_node_address(agent)
-            origin = URL.build(scheme="https" if service.https else "http", host=host, port=service.port)
-            url = f"{origin}/{(service.health_path or service.builtin_health_path).removeprefix('/')}"
-            definition = {
-                "ID": service.instance_id,
-                "Name": service.name,
-                "Address": address,
-                "Port": service.port,
-                "Tags": list(service.tags),
-                "Meta": dict(service.meta),
-                "Weights": {"Passing": service.weight, "Warning": 1},
-                "Check": {**_CHECK, "HTTP": url, **service.check},
-            }
-            await agent.request("PUT", "/v1/agent/service/register", json=definition, timeout=_REQUEST_SECONDS)
+        address = service.address or _find_own_address(service.client)
+        target = Address(address or _read_node_address(service.client), service.port)
+        path = (service.health_path or service.builtin_health_path).removeprefix("/")
+        definition = {
+            "ID": service.instance_id,
+            "Name": service.name,
+            "Address": address,
+            "Port": service.port,
+            "Tags": list(service.tags),
+            "Meta": dict(service.meta),
+            "Weights": {"Passing": service.weight, "Warning": 1},
+            "Check": {**_CHECK, "HTTP": f"{'https' if service.https else 'http'}://{target}/{path}", **service.check},
+        }
+        self._request("PUT", "/v1/agent/service/register", json=definition)
         self._is_registered = True
-        log.info("registered %s", service.instance_id)
+        self._report("registered", f"is registered at {service.client.address}, and waits for its first check of {target}")
 
     def _deregister_if_last(self) -> bool:
         """Return whether this process was the last member, and the agent no longer has the instance."""
         with self._group.lock_if_empty() as is_last:
             if is_last:
                 try:
-                    self._call(self._deregister)
+                    with _no_fork:
+                        self._deregister()
                     return True
-                # Host names cannot be resolved while the interpreter exits, which is a `RuntimeError`.
-                except (AgentError, RuntimeError) as error:
+                except AgentError as error:
                     log.warning("cannot deregister %s, its failing check will remove it: %s", self._service.instance_id, error)
         return False
 
-    async def _deregister(self) -> None:
+    def _deregister(self) -> None:
         instance_id = self._service.instance_id
-        async with self._agent as agent:
-            try:
-                await agent.request("PUT", f"/v1/agent/service/deregister/{instance_id}", timeout=_REQUEST_SECONDS)
-            except ApiError:
-                # The status for an unknown ID differs between the versions of Consul.
-                if (await agent.request("GET", f"/v1/agent/service/{instance_id}", timeout=_REQUEST_SECONDS)).status != 404:
-                    raise
-            else:
-                log.info("deregistered %s", instance_id)
+        try:
+            self._request("PUT", f"/v1/agent/service/deregister/{instance_id}")
+        except ApiError:
+            # The status for an unknown ID differs between the versions of Consul.
+            if self._request("GET", f"/v1/agent/service/{instance_id}").status != 404:
+                raise
+        else:
+            log.info("%s is deregistered", instance_id)
 
 
 def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _find_own_address(agent: Agent) -> str:
+def _find_own_address(client: Client) -> str:
     """Return the address from which this process reaches the agent, as in a container. Return "" if that is loopback."""
-    if agent.address.startswith("unix://"):
+    if client.address.startswith("unix://"):
         return ""
-    url = URL(agent.address)
+    url = urlsplit(client.address)
     # IPv4 comes first, because agents and servers listen on it by default.
-    family, kind, _, _, target = min(socket.getaddrinfo(url.host, url.port, type=socket.SOCK_DGRAM), key=lambda info: info[0])
+    family, kind, _, _, target = min(
+        socket.getaddrinfo(url.hostname, url.port or 80, type=socket.SOCK_DGRAM), key=lambda info: info[0]
+    )
     with socket.socket(family, kind) as probe:
         probe.connect(target)
         address: str = probe.getsockname()[0]
     return "" if ipaddress.ip_address(address).is_loopback else address
 
 
-async def _read_node_address(agent: Agent) -> str:
+def _read_node_address(client: Client) -> str:
     """Return the address that callers get for an instance without one. Return loopback if the token may not read it."""
     with suppress(PermissionDenied):
-        return str((await agent.request("GET", "/v1/agent/self", timeout=_REQUEST_SECONDS)).body["Member"]["Addr"])
+        return str(client.request("GET", "/v1/agent/self", timeout=_REQUEST_SECONDS).body["Member"]["Addr"])
     return "127.0.0.1"

@@ -1,25 +1,22 @@
-"""Choice of an instance for each request to a name such as `web.service.consul`, and the middleware for aiohttp."""
+"""Choice of an instance for each request to a name such as `web.service.consul`."""
 
 import asyncio
-import logging
 import os
 import random
 import re
-import selectors
 import threading
 import time
 from bisect import bisect
 from collections import Counter
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from itertools import accumulate
 from typing import Final
 
-import aiohttp
-
-from .agent import Agent, AgentError
-from .watches import Instance, watch_service
-
-_log = logging.getLogger(__name__)
+from .clients import Client, require_synchronous
+from .connection import AgentError, log
+from .runtime import ThreadJob
+from .services import Instance, NoInstance, describe_missing
 
 Address = tuple[str, int]
 
@@ -34,10 +31,6 @@ _GOLDEN_RATIO: Final = (5**0.5 - 1) / 2
 """Step that spreads any number of successive points evenly between 0 and 1."""
 
 
-class NoInstance(aiohttp.ClientConnectionError):
-    """Service name for which no healthy instance is known. The request was not sent."""
-
-
 class Resolver:
     """Healthy instances of the services that a process calls. Threads, event loops and forked processes can share it.
 
@@ -46,9 +39,10 @@ class Resolver:
     """
 
     def __init__(
-        self, agent: Agent | None = None, *, domain: str = "consul", timeout: float = 15.0, idle_seconds: float = 300.0
+        self, client: Client | None = None, *, domain: str = "consul", timeout: float = 15.0, idle_seconds: float = 300.0
     ) -> None:
-        self._agent = agent or Agent()
+        self._client = client or Client()
+        require_synchronous(self._client)
         self._timeout = timeout
         self._idle_seconds = idle_seconds
         self._pattern = re.compile(
@@ -58,34 +52,6 @@ class Resolver:
         self._services: dict[str, _Service] = {}
         self._mutexes: dict[int, threading.Lock] = {}
         """Mutex by process, because a fork may copy a locked one."""
-
-    async def __call__(self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-        """Send a request as a middleware of `aiohttp.ClientSession`. Raises `NoInstance`, and the errors of aiohttp."""
-        url = request.url
-        attempts = self.begin(request.method, url.raw_host or "", None if url.is_default_port() else url.port)
-        if attempts is None:
-            return await handler(request)
-        await attempts.wait()
-        request.proxy = None
-        if request.is_ssl():
-            request.server_hostname = request.server_hostname or attempts.host
-        try:
-            while True:
-                host, port = attempts.choose()
-                # The connection pool uses this URL. The Host header, cookies and redirects still use the original one.
-                request.url = url.with_host(host).with_port(port or url.port)
-                try:
-                    return await handler(request)
-                except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
-                    if not attempts.record_failure(was_sent=False):
-                        raise
-                except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError):
-                    # Only after the task that writes the body has ended is it known whether the body can be read again.
-                    await request.close()
-                    if getattr(request.body, "consumed", False) or not attempts.record_failure(was_sent=True):
-                        raise
-        finally:
-            request.url = url
 
     def begin(self, method: str, host: str, port: int | None = None) -> "Attempts | None":
         """Begin a request, or return None if `host` is no service name. `port` replaces the ports in the catalog."""
@@ -103,7 +69,7 @@ class Resolver:
         return Attempts(service, method, host, port)
 
     def close(self) -> None:
-        """End all watches within a second. A later request starts its watch again. A process can exit without this call."""
+        """End all watches after their present query. A later request starts one again. A process can exit without this call."""
         with self._get_mutex():
             for service in self._services.values():
                 service.process_id = None
@@ -112,22 +78,14 @@ class Resolver:
         return self._mutexes.setdefault(os.getpid(), threading.Lock())
 
     def _run(self, host: str, service: "_Service", match: re.Match[str]) -> None:
+        timeout_at = time.monotonic() + self._timeout
         try:
-            with asyncio.Runner(loop_factory=_create_loop) as runner:
-                runner.run(self._watch_while_used(host, service, match))
-        except Exception as error:
-            _log.exception("watch of %s ended, the next request starts it again", host)
-            service.process_id = None
-            service.problem = repr(error)
-        finally:
-            service.set_ready()
-
-    async def _watch_while_used(self, host: str, service: "_Service", match: re.Match[str]) -> None:
-        asyncio.get_running_loop().call_later(self._timeout, service.set_ready)
-        async with self._agent.copy() as agent, asyncio.TaskGroup() as tasks:
-            watching = tasks.create_task(service.watch(agent, **match.groupdict("")))
-            while service.process_id:
-                await asyncio.sleep(min(_IDLE_CHECK_SECONDS, self._idle_seconds))
+            # The watch has a thread of its own, because a blocking query cannot be interrupted.
+            watching = ThreadJob(service.watch(self._client, **match.groupdict("")))
+            while service.process_id and watching.thread.is_alive():
+                time.sleep(min(_IDLE_CHECK_SECONDS, self._idle_seconds, self._timeout or _IDLE_CHECK_SECONDS))
+                if time.monotonic() >= timeout_at:
+                    service.set_ready()
                 with self._get_mutex():
                     if service.ready.done() and time.monotonic() >= service.used_at + self._idle_seconds:
                         service.process_id = None
@@ -135,11 +93,9 @@ class Resolver:
                         if not service.instances and self._services.get(host) is service:
                             del self._services[host]
             watching.cancel()
-
-
-def _create_loop() -> asyncio.AbstractEventLoop:
-    # A forked process would share an epoll object, and remove the parent's sockets from it when it closes its copies.
-    return asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+        finally:
+            service.process_id = None
+            service.set_ready()
 
 
 class _Service:
@@ -159,7 +115,7 @@ class _Service:
         self.ready.set_running_or_notify_cancel()
 
     def set_ready(self) -> None:
-        if not self.ready.done():
+        with suppress(InvalidStateError):
             self.ready.set_result(None)
 
     def _record_error(self, error: AgentError) -> None:
@@ -167,18 +123,18 @@ class _Service:
         if self.instances:
             self.set_ready()
 
-    async def watch(self, agent: Agent, name: str, tag: str, datacenter: str) -> None:
+    async def watch(self, client: Client, name: str, tag: str, datacenter: str) -> None:
         while True:
             try:
-                async for instances in watch_service(agent, name, tag=tag, datacenter=datacenter, on_error=self._record_error):
+                for instances in client.services.watch(name, tag=tag, datacenter=datacenter, on_error=self._record_error):
                     self.instances, self.problem = instances, ""
                     self.set_ready()
-            except AgentError as error:
+            except Exception as error:
                 if str(error) != self.problem:
-                    _log.warning("watch of service %s failed, will retry: %s", name, error)
+                    log.warning("watch of service %s failed, will retry: %s", name, error)
                 self.problem = str(error)
                 self.set_ready()
-            await asyncio.sleep(_RESTART_SECONDS)
+            await client._connection.runtime.sleep(_RESTART_SECONDS)
 
 
 class Attempts:
@@ -204,10 +160,7 @@ class Attempts:
         if not weights:
             if service.instances is None:
                 raise NoInstance(f"cannot look up {self.host}: {service.problem}")
-            raise NoInstance(
-                f"{self.host} has no healthy instance: check that the service is registered, that its checks pass, "
-                "and that the token may read the service and its nodes"
-            )
+            raise NoInstance(describe_missing(self.host))
         limit = time.monotonic() - _AVOID_SECONDS
         weights = {key: weight for key, weight in weights.items() if service.failed_at.get(key, limit) <= limit} or weights
         if not any(weights.values()):

@@ -6,7 +6,8 @@ from typing import Any, Final, Generic, TypeVar
 
 import httpx
 
-from .resolver import Attempts, NoInstance, Resolver
+from .resolver import Attempts, Resolver
+from .services import NoInstance
 
 T = TypeVar("T")
 

@@ -1,0 +1,111 @@
+"""The two forms of the client."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Final, Self, Unpack
+
+from .connection import Connection, Options
+from .elections import AsyncElection, Election
+from .keys import AsyncKeys, Keys
+from .locks import DEFAULT_TTL_SECONDS, Contender, HeldLock
+from .runtime import AsyncioRuntime, Blocking, BlockingContext, ThreadRuntime, blocking, run
+from .services import AsyncServices, Services
+
+
+class AsyncClient:
+    """Client of an agent for asyncio. It connects at the first request, and event loops can share it.
+
+    `address` is `HOST:PORT`, or a URL with the scheme `http`, `https` or `unix`. Each argument defaults to Consul's environment
+    variables. Raises `ValueError` for an invalid address, and `OSError` for unusable certificates.
+    """
+
+    def __init__(self, address: str | None = None, **options: Unpack[Options]) -> None:
+        self._connection = Connection(AsyncioRuntime, address, options)
+        self.address: Final = self._connection.address
+        self.kv: Final = AsyncKeys(self._connection)
+        self.services: Final = AsyncServices(self._connection)
+        self.request: Final = self._connection.request
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections of this event loop. A later request opens new ones."""
+        await self._connection.runtime.close()
+
+    def lock(
+        self, key: str, *, value: str | bytes = b"", ttl: float = DEFAULT_TTL_SECONDS, timeout: float | None = None
+    ) -> AbstractAsyncContextManager[HeldLock]:
+        """Hold the lock on `key` during an `async with` block. If it is lost, cancel the block and raise `LockLost`.
+
+        `ttl` is the lifetime of the session in seconds. `timeout` limits the wait for the lock: None waits for ever, also for the
+        agent, and 0 tries once. Raises `TimeoutError`, `LockConflict`, `ValueError`, and `AgentError` if a retry would not help.
+        """
+        return Contender(self._connection, key, value, ttl).hold(timeout)
+
+    def elect(
+        self,
+        key: str,
+        work: Callable[[HeldLock], Awaitable[object]] | None = None,
+        *,
+        name: str = "",
+        ttl: float = DEFAULT_TTL_SECONDS,
+    ) -> AsyncElection:
+        """Make this process a candidate, in a task. `work` starts with each term, and is cancelled at its end."""
+        return AsyncElection(self._connection, key, work, name, ttl)
+
+
+class _Requests(Blocking[Connection]):
+    request = blocking(Connection.request)
+
+
+class Client:
+    """Synchronous form of `AsyncClient`, with the same arguments. Threads and forked processes can share it."""
+
+    def __init__(self, address: str | None = None, **options: Unpack[Options]) -> None:
+        self._connection = Connection(ThreadRuntime, address, options)
+        self.address: Final = self._connection.address
+        self.kv: Final = Keys(AsyncKeys(self._connection))
+        self.services: Final = Services(AsyncServices(self._connection))
+        self.request: Final = _Requests(self._connection).request
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections of this process. A later request opens new ones."""
+        run(self._connection.runtime.close())
+
+    def lock(
+        self,
+        key: str,
+        *,
+        value: str | bytes = b"",
+        ttl: float = DEFAULT_TTL_SECONDS,
+        timeout: float | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> AbstractContextManager[HeldLock]:
+        """Hold the lock on `key` during a `with` block. The arguments and exceptions are those of `AsyncClient.lock`.
+
+        A loss cannot interrupt the block. `HeldLock` reports it, another thread calls `on_lost`, and the end of the block raises
+        `LockLost`.
+        """
+        return BlockingContext(Contender(self._connection, key, value, ttl).hold(timeout, on_lost))
+
+    def elect(
+        self, key: str, work: Callable[[HeldLock], object] | None = None, *, name: str = "", ttl: float = DEFAULT_TTL_SECONDS
+    ) -> Election:
+        """Make this process a candidate, in a thread. `work` starts there with each term, and must return at its end."""
+        return Election(self._connection, key, work, name, ttl)
+
+
+def require_synchronous(client: Any) -> None:
+    """Raise `TypeError` unless `client` suits a background thread."""
+    if not isinstance(client, Client):
+        raise TypeError(f"`client` is {type(client).__name__}: pass a Client, also in an asynchronous application")

@@ -1,0 +1,189 @@
+"""Requests to the HTTP API of an agent."""
+
+import logging
+import os
+import ssl
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from json import dumps, loads
+from pathlib import Path
+from typing import Any, Final, TypedDict
+from urllib.parse import quote, urlencode, urlsplit
+
+import httpcore
+
+from .runtime import Runtime
+
+log: Final = logging.getLogger("discovery_client")
+
+DEFAULT_TIMEOUT_SECONDS: Final = 10.0
+_IDLE_SECONDS: Final = 30.0
+_NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
+
+Params = Mapping[str, str | int] | Sequence[tuple[str, str | int]]
+
+
+class AgentError(Exception):
+    """Failure of a request to the agent."""
+
+
+class AgentUnavailable(AgentError):
+    """Request without a response: the connection failed, or the time ran out. A write may have taken effect."""
+
+
+class ApiError(AgentError):
+    """Response with an error status."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(status, text)
+        self.status = status
+        self.text = text
+
+    def __str__(self) -> str:
+        return f"the agent responded with status {self.status}: {self.text}"
+
+
+class PermissionDenied(ApiError):
+    """Response with status 403: the token is unknown or lacks a permission."""
+
+
+@dataclass(frozen=True)
+class Response:
+    """Response of the agent. `index` is `X-Consul-Index`, or 0. `body` is the decoded JSON, or the bytes of any other content.
+
+    The names in `headers` are in lower case.
+    """
+
+    status: int
+    index: int
+    body: Any
+    headers: Mapping[str, str]
+
+
+class Options(TypedDict, total=False):
+    """Keyword arguments of a client. Each defaults to Consul's environment variables."""
+
+    token: str | None
+    token_file: str | os.PathLike[str] | None
+    """File that is read for each request, so that the token can be replaced."""
+    tls: ssl.SSLContext | None
+    tls_server_name: str | None
+
+
+class Connection:
+    """Address and credentials of an agent. Raises `ValueError` for an invalid address, `OSError` for unusable certificates."""
+
+    def __init__(self, runtime: type[Runtime], address: str | None, options: Options) -> None:
+        if unknown := options.keys() - Options.__optional_keys__:
+            raise TypeError(f"unknown argument {min(unknown)!r}: expected one of {sorted(Options.__optional_keys__)}")
+        tls, token, token_file = options.get("tls"), options.get("token"), options.get("token_file")
+        address = address or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1:8500"
+        if "://" not in address:
+            address = f"{'https' if tls or read_flag('CONSUL_HTTP_SSL', default=False) else 'http'}://{address}"
+        self.address: Final = address
+        socket_path = address.removeprefix("unix://") if address.startswith("unix://") else None
+        self._url = urlsplit("http://localhost" if socket_path else address)
+        if self._url.scheme not in ("http", "https") or not self._url.hostname:
+            raise ValueError(f"invalid agent address {address!r}: expected HOST:PORT, or a URL with http, https or unix")
+        self._port = self._url.port
+        has_tls = self._url.scheme == "https"
+        if tls and not has_tls:
+            raise ValueError(f"the agent address {address!r} does not use TLS: pass https://HOST:PORT, or leave out `tls`")
+        self._tls_server_name = options.get("tls_server_name") or os.environ.get("CONSUL_TLS_SERVER_NAME") or None
+        if token is None and token_file is None:
+            token, token_file = os.environ.get("CONSUL_HTTP_TOKEN"), os.environ.get("CONSUL_HTTP_TOKEN_FILE")
+        # A secret that was made from a file often ends with a line break, which no header may contain.
+        self._token = token and token.strip()
+        self._token_file = token_file
+        self._filtered_paths: set[str] = set()
+        tls = (tls or _create_tls_context()) if has_tls else None
+        # Each watch occupies a connection, so a limit would let watches delay other requests.
+        pool = {"ssl_context": tls, "uds": socket_path, "max_connections": None, "keepalive_expiry": _IDLE_SECONDS}
+        self.runtime: Final = runtime(pool)
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Params | None = None,
+        json: object = None,
+        data: bytes | str | None = None,
+        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+    ) -> Response:
+        """Send one request. `path` is not URL-encoded, such as `/v1/kv/a b`. `timeout` is in seconds.
+
+        A `GET` returns status 404 as a response, because a missing key has an index too. Raises `ApiError` for other error
+        statuses, and `AgentUnavailable`.
+        """
+        target = f"{quote(path)}?{urlencode(params)}" if params else quote(path)
+        headers = {"Host": self._url.netloc}
+        if token := self._read_token():
+            headers["X-Consul-Token"] = token
+        if json is not None:
+            data, headers["Content-Type"] = dumps(json), "application/json"
+        request = {
+            "method": method,
+            "url": httpcore.URL(scheme=self._url.scheme, host=self._url.hostname or "", port=self._port, target=target),
+            "headers": headers,
+            "content": data.encode() if isinstance(data, str) else data,
+            "extensions": {"sni_hostname": self._tls_server_name},
+        }
+        try:
+            response = await self.runtime.send(request, timeout)
+        except _NO_RESPONSE as error:
+            is_late = isinstance(error, TimeoutError | httpcore.TimeoutException)
+            reason = f"no response within {timeout or 0:.3g} s" if is_late else str(error) or repr(error)
+            raise AgentUnavailable(f"the agent at {self.address} is unavailable: {reason}") from error
+        content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
+        if response.status >= 300 and (method, response.status) != ("GET", 404):
+            kind = PermissionDenied if response.status == 403 else ApiError
+            raise kind(response.status, content.decode(errors="replace").strip())
+        if fields.get("x-consul-results-filtered-by-acls") == "true" and path not in self._filtered_paths:
+            self._filtered_paths.add(path)
+            log.warning("the result of %s is incomplete, because the token may not read all of it", path)
+        try:
+            body = loads(content) if content and fields.get("content-type", "").startswith("application/json") else content
+            return Response(response.status, int(fields.get("x-consul-index", 0)), body, fields)
+        except ValueError as error:
+            raise ApiError(response.status, f"invalid response: {error}") from error
+
+    def _read_token(self) -> str | None:
+        try:
+            token = Path(self._token_file).read_text().strip() if self._token_file else self._token
+        except OSError as error:
+            raise AgentError(f"cannot read the token file: {error}") from error
+        # The error of the HTTP library would contain the token.
+        if token and not (token.isascii() and token.isprintable()):
+            raise AgentError("the token is invalid: expected one line of ASCII characters")
+        return token
+
+
+def is_temporary(error: AgentError) -> bool:
+    """Return whether the same request may succeed later."""
+    return isinstance(error, AgentUnavailable) or (isinstance(error, ApiError) and (error.status == 429 or error.status >= 500))
+
+
+def read_flag(variable: str, *, default: bool) -> bool:
+    """Return the value of an environment variable. Raises `ValueError`."""
+    text = os.environ.get(variable, "").lower()
+    if text not in ("", "1", "t", "true", "0", "f", "false"):
+        raise ValueError(f"{variable} is {text!r}: expected true or false")
+    return text in ("1", "t", "true") if text else default
+
+
+def _create_tls_context() -> ssl.SSLContext:
+    get = os.environ.get
+    context = ssl.create_default_context(cafile=get("CONSUL_CACERT") or None, capath=get("CONSUL_CAPATH") or None)
+    # OpenSSL finds only files that are named after a hash. Consul reads all files.
+    for file in Path(directory).iterdir() if (directory := get("CONSUL_CAPATH")) else ():
+        if file.is_file():
+            context.load_verify_locations(file)
+    # Python 3.13 sets this flag, which refuses certificates that Consul's own clients accept.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if certificate := get("CONSUL_CLIENT_CERT"):
+        context.load_cert_chain(certificate, get("CONSUL_CLIENT_KEY") or None)
+    if not read_flag("CONSUL_HTTP_SSL_VERIFY", default=True):
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    return context

@@ -1,0 +1,99 @@
+"""Lookups of healthy instances."""
+
+import random
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from .connection import Connection
+from .runtime import Blocking, blocking, blocking_iterator
+from .watches import ErrorHandler, read, watch
+
+
+class NoInstance(LookupError):
+    """Service for which no healthy instance is known."""
+
+
+class Address(NamedTuple):
+    """Host and port, as sockets take them. As text, it is `HOST:PORT`, with brackets around an IPv6 address."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+@dataclass(frozen=True)
+class Instance:
+    """Healthy instance of a service. `weight` is the one for its present status. `port` is 0 if it has none."""
+
+    id: str
+    node: str
+    address: str
+    port: int
+    weight: int
+    tags: tuple[str, ...]
+    meta: Mapping[str, str]
+
+
+class AsyncServices:
+    """Instances without a critical check, ordered by node and ID. All methods raise `AgentError`."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def instances(self, name: str, *, tag: str = "", datacenter: str = "") -> list[Instance]:
+        """Return the healthy instances."""
+        return _parse_instances(await read(self._connection, f"/v1/health/service/{name}", {"tag": tag, "dc": datacenter}))
+
+    async def address(self, name: str, *, tag: str = "", datacenter: str = "") -> Address:
+        """Return the address of a healthy instance, chosen at random by weight. Raises `NoInstance`."""
+        instances = await self.instances(name, tag=tag, datacenter=datacenter)
+        if not instances:
+            raise NoInstance(describe_missing(f"{name} with the tag {tag}" if tag else name))
+        weights = [instance.weight for instance in instances]
+        [chosen] = random.choices(instances, weights if any(weights) else None)
+        return Address(chosen.address, chosen.port)
+
+    def watch(
+        self, name: str, *, tag: str = "", datacenter: str = "", on_error: ErrorHandler | None = None
+    ) -> AsyncGenerator[list[Instance], None]:
+        """Yield the healthy instances, now and after each change. `on_error` gets each error before a retry."""
+        params = {"tag": tag, "dc": datacenter}
+        return watch(self._connection, f"/v1/health/service/{name}", params, _parse_instances, on_error, may_start_stale=True)
+
+
+class Services(Blocking[AsyncServices]):
+    """Synchronous form of `AsyncServices`."""
+
+    instances = blocking(AsyncServices.instances)
+    address = blocking(AsyncServices.address)
+    watch = blocking_iterator(AsyncServices.watch)
+
+
+def describe_missing(name: str) -> str:
+    """Return the message for a service without healthy instances."""
+    return (
+        f"{name} has no healthy instance: check that the service is registered, that its checks pass, "
+        "and that the token may read the service and its nodes"
+    )
+
+
+def _parse_instances(items: list[Any]) -> list[Instance]:
+    instances = []
+    for item in items:
+        node, service, statuses = item["Node"], item["Service"], {check["Status"] for check in item["Checks"] or ()}
+        if "critical" not in statuses:
+            instances.append(
+                Instance(
+                    id=service["ID"],
+                    node=node["Node"],
+                    address=service.get("Address") or node["Address"],
+                    port=service.get("Port") or 0,
+                    weight=(service.get("Weights") or {}).get("Warning" if "warning" in statuses else "Passing", 1),
+                    tags=tuple(service.get("Tags") or ()),
+                    meta=service.get("Meta") or {},
+                )
+            )
+    return sorted(instances, key=lambda instance: (instance.node, instance.id))
