@@ -18,6 +18,10 @@ from ..transport.peers import needs
 
 TOKEN: Final = "5f0e3f5c-6a57-4c0e-9d53-0d6f7c3a1b20"
 KINDS: Final = ["discovery", pytest.param("consul", marks=needs("consul"))]
+with_long_consul: Final = pytest.mark.parametrize(
+    "server", ["discovery", pytest.param("consul", marks=[needs("consul"), pytest.mark.long])], indirect=True, scope="module"
+)
+"""Mark that leaves the start of Consul to the long tier."""
 _SETTINGS: Final = f'session_ttl_min = "1s" acl {{ enabled = true default_policy = "deny" tokens {{ master = "{TOKEN}" }} }}'
 
 

@@ -47,13 +47,14 @@ def test_only_adapters_import_optional_packages() -> None:
         assert "from discovery" not in path.read_text()
 
 
+@pytest.mark.long
 def test_library_works_without_fcntl_and_psutil(server: Server, name: str) -> None:
     run(sys.executable, "-c", USE, server.address, TOKEN, name)
     assert name not in server.http("GET", "/v1/agent/services")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("server", ["discovery"], indirect=True)
+@pytest.mark.parametrize("server", ["discovery"], indirect=True, scope="module")
 def test_library_installs_alone_and_outlives_the_agent(server: Server, name: str, tmp_path: Path) -> None:
     # The builds write into their source folders.
     source, python = tmp_path / "source", tmp_path / "venv/bin/python"

@@ -11,16 +11,17 @@ from urllib.request import urlopen
 
 import pytest
 
-from discovery_client import HeldLock
+from discovery_client import HeldLock, elections
 
 from . import web_servers
-from .servers import KINDS, TOKEN, Server, read_examples, run_server
+from .servers import KINDS, TOKEN, Server, read_examples, run_server, with_long_consul
 from .web_servers import GUNICORN, WAIT_SECONDS, wait_for
 
 LONG = 60
 """TTL for tests in which no session may expire."""
 
 
+@with_long_consul
 def test_next_candidate_leads_after_the_work_has_returned(server: Server, name: str) -> None:
     events: SimpleQueue[str] = SimpleQueue()
 
@@ -39,9 +40,11 @@ def test_next_candidate_leads_after_the_work_has_returned(server: Server, name: 
         assert first.read_leader() is None
 
 
+@with_long_consul
 async def test_candidate_leads_again_after_an_error_and_a_loss(
-    server: Server, name: str, caplog: pytest.LogCaptureFixture
+    server: Server, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(elections, "_PAUSE_SECONDS", 0.01)
     terms: asyncio.Queue[HeldLock] = asyncio.Queue()
 
     async def work(term: HeldLock) -> None:
@@ -89,6 +92,7 @@ def test_leader_exists_within_seconds_after_an_outage(tmp_path: Path, kind: str)
         pytest.param("{gunicorn} --chdir {folder} -k gevent app:app", signal.SIGTERM, id="gevent", marks=pytest.mark.long),
     ],
 )
+@with_long_consul
 def test_flask_application_of_the_page_hands_over(server: Server, tmp_path: Path, command: str, stop_signal: int) -> None:
     (tmp_path / "app.py").write_text(read_examples("Elect a leader")[0])
     command = command.format(folder=tmp_path, gunicorn=GUNICORN)
@@ -110,6 +114,7 @@ def test_flask_application_of_the_page_hands_over(server: Server, tmp_path: Path
             applications.remove(leader)
 
 
+@with_long_consul
 async def test_fastapi_application_of_the_page_leads(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)

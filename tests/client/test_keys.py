@@ -9,7 +9,7 @@ import pytest
 
 from discovery_client import Address, AsyncClient, Client, NoInstance, PermissionDenied
 
-from .servers import TOKEN, Server, read_examples
+from .servers import TOKEN, Server, read_examples, with_long_consul
 
 
 async def finish(result: Any) -> Any:
@@ -17,6 +17,7 @@ async def finish(result: Any) -> Any:
 
 
 @pytest.mark.parametrize("form", [Client, AsyncClient])
+@with_long_consul
 async def test_keys_are_written_read_listed_and_deleted(server: Server, name: str, form: Any) -> None:
     client = form(server.address, token=TOKEN)
     kv, key = client.kv, f"{name}/a b?#é"
@@ -44,6 +45,7 @@ def test_both_forms_have_the_same_methods() -> None:
         assert list_names(one) == list_names(other)
 
 
+@with_long_consul
 def test_mistake_raises_instead_of_returning_the_default(server: Server, name: str) -> None:
     with server.connect_synchronously(str(uuid.uuid4())) as client:
         with pytest.raises(PermissionDenied):
@@ -56,6 +58,7 @@ def test_mistake_raises_instead_of_returning_the_default(server: Server, name: s
             client.kv.put(name, number)
 
 
+@with_long_consul
 def test_synchronous_watch_yields_each_change(server: Server, name: str) -> None:
     with server.connect_synchronously() as client, closing(client.kv.watch_prefix(name)) as trees:
         assert next(trees) == {}
@@ -63,6 +66,7 @@ def test_synchronous_watch_yields_each_change(server: Server, name: str) -> None
         assert next(trees)[name].text == "1"
 
 
+@with_long_consul
 def test_address_is_that_of_a_healthy_instance(server: Server, name: str) -> None:
     server.register(name, 1, "critical")
     with server.connect_synchronously() as client:
@@ -75,6 +79,7 @@ def test_address_is_that_of_a_healthy_instance(server: Server, name: str) -> Non
         assert str(client.services.address(name)) == "[::1]:3"
 
 
+@with_long_consul
 async def test_short_examples_of_the_page_work(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)

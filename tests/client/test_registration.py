@@ -68,7 +68,7 @@ def test_server_accepts_connections_after_its_deregistration(agent: Agent, kind:
         server.process.wait(WAIT_SECONDS)
 
 
-@pytest.mark.parametrize("kind", ["fastapi", "gunicorn-gevent"])
+@pytest.mark.parametrize("kind", [pytest.param("fastapi", marks=pytest.mark.long), "gunicorn-gevent"])
 def test_server_deregisters_and_stops_at_sigterm(agent: Agent, kind: str, tmp_path: Path) -> None:
     with serve(agent, kind, tmp_path) as server:
         wait_until_passing(agent, tmp_path)

@@ -17,7 +17,7 @@ from discovery_client import Client, RegistrationMiddleware, Service, register_w
 from discovery_client.aiohttp import register_aiohttp
 
 from ..ports import free_port
-from .servers import Server
+from .servers import Server, with_long_consul
 from .web_servers import wait_for
 
 
@@ -28,6 +28,7 @@ def capture_lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPa
         yield
 
 
+@with_long_consul
 def test_each_problem_and_its_end_are_warnings(
     server: Server, name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
