@@ -124,6 +124,8 @@ def provide_releases(work: Path, source: Path) -> None:
     for folder, version in (("dist", __version__), ("next-dist", NEXT_VERSION)):
         module.write_text(module.read_text().replace(f'"{__version__}"', f'"{version}"'))
         subprocess.run([ROOT / "packaging/debian/build-package", program, version, work / folder], check=True)
+    library = shutil.copytree(ROOT / "packaging/python-client", source / "library")
+    subprocess.run([sys.executable, "-c", build, work / "dist"], cwd=library, stdout=subprocess.DEVNULL, check=True)
 
 
 def prepare_machines(folder: Path, hosts: Network) -> str:
