@@ -3,8 +3,6 @@
 A recorder reports its prefixes before it records a value. So the state names each agent that may have one, also a stopped one.
 """
 
-import asyncio
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,7 +15,7 @@ from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 
 from . import schema as s
-from .recording.source import require_recorder, require_tree
+from .recording.source import require_recorder, require_tree, wait_for_change
 from .state import ERASURES, State, compute_digest
 
 _MAX_REPORT_CHARACTERS: Final = 64 << 10
@@ -65,7 +63,7 @@ class _Endpoints:
             await server.propose(s.ErasureChange(replaced, reported))
             state = await self._read_state()
         if compute_digest(state.list_erasures(request.prefixes)) == request.digest:
-            await self._wait(server.blocking_queries.limit_wait(request.max_query_time / 1e9))
+            await wait_for_change(server, [ERASURES], server.blocking_queries.limit_wait(request.max_query_time / 1e9))
         erasures = (await self._read_state()).list_erasures(request.prefixes)
         digest = compute_digest(erasures)
         return s.Erasures(index=server.store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
@@ -76,17 +74,6 @@ class _Endpoints:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members()):
             raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
-
-    async def _wait(self, seconds: float) -> None:
-        has_changed = asyncio.Event()
-        watch = self._server.store.watches.watch([ERASURES])
-        watch.on_fire(has_changed.set)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await has_changed.wait()
-        finally:
-            watch.cancel()
 
 
 def _check_report(call: Call) -> None:

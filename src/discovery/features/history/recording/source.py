@@ -98,6 +98,20 @@ def _check_prefixes(call: Call) -> None:
         require_tree(call, READ, prefix)
 
 
+async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds: float) -> None:
+    """Wait for a change, and until the store may be read. Unlike a blocking query, this also works for the index 0."""
+    has_changed = asyncio.Event()
+    watch = group.store.watches.watch(topics)
+    watch.on_fire(has_changed.set)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await has_changed.wait()
+    finally:
+        watch.cancel()
+    await group.replica.finish_entry()
+
+
 class ChangeSource:
     """Changes in the store of one server, without a check of permissions."""
 
@@ -113,7 +127,7 @@ class ChangeSource:
         store, feed, after = self._store, self._store.feed, request.min_query_index
         await self._server.replica.finish_entry()
         if after == store.index or store.read_last_change(with_keys=False).index <= after < store.index:
-            await self._wait(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
+            await wait_for_change(self._server, _CATALOG_TOPICS, self._limit_wait(request.max_query_time))
         if loss := self._find_loss(after, is_complete=feed.has_transitions_after(after)):
             async with self._long_reads.acquire():
                 await self._server.replica.finish_entry()
@@ -130,7 +144,7 @@ class ChangeSource:
         store, after = self._store, request.min_query_index
         await self._server.replica.finish_entry()
         if store.feed.list_objects_after(after) == [] and after <= store.index:
-            await self._wait([OBJECTS], self._limit_wait(request.max_query_time))
+            await wait_for_change(self._server, [OBJECTS], self._limit_wait(request.max_query_time))
         index, changes = store.index, store.feed.list_objects_after(after)
         if loss := self._find_loss(after, is_complete=changes is not None):
             return r.ObjectChanges(index=index, loss=loss)
@@ -157,7 +171,7 @@ class ChangeSource:
             is_due = runtime.monotonic() >= deadline or (has_waited and store.kv.latest_index > after)
             if reply.rows or reply.loss or reply.has_more or is_due:
                 return replace(reply, excluded=excluded)
-            await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
+            await wait_for_change(self._server, [(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
             has_waited = True
 
     def _read_versions(self, request: r.KeyChangesRequest) -> r.KeyChanges:
@@ -218,19 +232,6 @@ class ChangeSource:
 
     def _limit_wait(self, wait_ns: int) -> float:
         return self._server.blocking_queries.limit_wait(wait_ns / 1e9)
-
-    async def _wait(self, topics: Sequence[Topic], seconds: float) -> None:
-        """Wait for a change, and until the store may be read. Unlike a blocking query, this also works for the index 0."""
-        has_changed = asyncio.Event()
-        watch = self._store.watches.watch(topics)
-        watch.on_fire(has_changed.set)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await has_changed.wait()
-        finally:
-            watch.cancel()
-        await self._server.replica.finish_entry()
 
 
 class ServerSource(ChangeSource):
