@@ -128,7 +128,7 @@ class Followers:
         """
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            async for reply, reached in self._read_keys(position, start_time):
+            async for reply, reached in self._read_keys(position, start_time, self._interruption):
                 wanted = _intersect_prefixes(reply.excluded, self._prefixes)
                 # The versions from before a move must be recorded first.
                 for part in (wanted & parts.keys() if reply.has_more else wanted) - tasks.keys():
@@ -144,18 +144,20 @@ class Followers:
 
     async def _follow_part(self, part: str, position: Position | None, start_time: int) -> None:
         """Record the keys under a prefix that other Raft groups serve. Their failure must not stop the rest of the history."""
+        interruption = self._interruption
         while True:
             try:
-                async for _, reached in self._read_keys(position, start_time, part):
+                async for _, reached in self._read_keys(position, start_time, interruption, part):
                     position = reached
             except DiscoveryError as error:
                 if is_refusal(error):
                     raise
                 _log.warning("history waits for the keys of a range, will retry", extra=fields(prefix=part, error=error))
+            interruption = r.Reason.NO_SERVERS
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _read_keys(
-        self, position: Position | None, start_time: int, part: str = ""
+        self, position: Position | None, start_time: int, interruption: r.Reason, part: str = ""
     ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
         """Record the keys of the main group or of `part`, and yield each reply and the position that is reached."""
         is_resuming, prefixes = True, [part] if part else self._prefixes
@@ -170,7 +172,7 @@ class Followers:
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)
-            reason = self._interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
+            reason = interruption if is_resuming and reply.loss and request.min_query_index else reply.loss
             reason = (position and position.loss) or reason
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
             reached = progress.position

@@ -113,6 +113,7 @@ class Recorder:
                 group.create_task(self._watch_erasures(writer.executed.digest))
                 await followers.confirm_periodically()
         except* _NewErasure:
+            self._interruption = Reason.NO_SERVERS
             await self._store.close()
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
