@@ -7,7 +7,7 @@ from typing import Any, Final, Self, Unpack
 from .connection import Connection, Options
 from .elections import AsyncElection, Election
 from .keys import AsyncKeys, Keys
-from .locks import DEFAULT_TTL_SECONDS, Contender, HeldLock
+from .locks import DEFAULT_TTL_SECONDS, Contender, HeldLock, SingleUse
 from .runtime import AsyncioRuntime, Blocking, BlockingContext, ThreadRuntime, blocking, run
 from .services import AsyncServices, Services
 
@@ -44,7 +44,7 @@ class AsyncClient:
         `ttl` is the lifetime of the session in seconds. `timeout` limits the wait for the lock: None waits for ever, also for the
         agent, and 0 tries once. Raises `TimeoutError`, `LockConflict`, `ValueError`, and `AgentError` if a retry would not help.
         """
-        return Contender(self._connection, key, value, ttl).hold(timeout)
+        return SingleUse(Contender(self._connection, key, value, ttl).hold(timeout))
 
     def elect(
         self,
@@ -96,7 +96,7 @@ class Client:
         A loss cannot interrupt the block. `HeldLock` reports it, another thread calls `on_lost`, and the end of the block raises
         `LockLost`.
         """
-        return BlockingContext(Contender(self._connection, key, value, ttl).hold(timeout, on_lost))
+        return BlockingContext(SingleUse(Contender(self._connection, key, value, ttl).hold(timeout, on_lost)))
 
     def elect(
         self, key: str, work: Callable[[HeldLock], object] | None = None, *, name: str = "", ttl: float = DEFAULT_TTL_SECONDS

@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -89,6 +89,22 @@ class HeldLock:
             self._valid_until = -math.inf
             self._ended.set()
             return True
+
+
+class SingleUse:
+    """Context manager that refuses a second entry, also as a decorator. Two blocks with one session would both hold the key."""
+
+    def __init__(self, inner: AbstractAsyncContextManager[HeldLock]) -> None:
+        self._inner = inner
+        self._is_used = threading.Lock()
+
+    async def __aenter__(self) -> HeldLock:
+        if not self._is_used.acquire(blocking=False):
+            raise RuntimeError("the result of lock() was already used: call lock() again for each `with` block")
+        return await self._inner.__aenter__()
+
+    async def __aexit__(self, *exception: Any) -> bool | None:
+        return await self._inner.__aexit__(*exception)
 
 
 class Contender:

@@ -236,3 +236,13 @@ async def test_failed_release_is_repeated_without_a_lock_delay(server: Server, n
             agent.release_failures.append(failure)
         async with agent.lock(name, ttl=LONG, timeout=LONG / 2):
             assert not agent.release_failures
+
+
+async def test_result_of_lock_serves_only_one_block(server: Server, name: str) -> None:
+    async with server.connect() as agent:
+        lock = agent.lock(name, ttl=LONG)
+        # As a decorator, it would give the same session to concurrent calls.
+        assert not callable(lock)
+        async with lock:
+            with pytest.raises(RuntimeError, match="already used"):
+                await lock.__aenter__()
