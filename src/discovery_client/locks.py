@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from .connection import DEFAULT_TIMEOUT_SECONDS, AgentError, ApiError, Connection, PermissionDenied, Response, is_temporary, log
 from .keys import AsyncKeys, Entry, parse_entry, to_path
-from .runtime import AsyncioRuntime
+from .runtime import AsyncioRuntime, cancel_on
 
 DEFAULT_TTL_SECONDS: Final = 15.0
 _FLAGS: Final = 0x2DDCCBC058A50C18
@@ -207,7 +207,9 @@ class Contender:
             except Exception as error:
                 reason = str(error) or repr(error)
             if held._end(reason) and on_lost:
-                on_lost()
+                # The end of the block must not cancel the requests of the application.
+                with cancel_on(None):
+                    on_lost()
 
         jobs = []
         try:

@@ -246,3 +246,23 @@ async def test_result_of_lock_serves_only_one_block(server: Server, name: str) -
         async with lock:
             with pytest.raises(RuntimeError, match="already used"):
                 await lock.__aenter__()
+
+
+def test_on_lost_can_use_the_client_after_the_block_has_ended(server: Server, name: str) -> None:
+    has_ended, has_written = threading.Event(), threading.Event()
+
+    def report() -> None:
+        has_ended.wait()
+        client.kv.put(f"{name}/lost", "1")
+        has_written.set()
+
+    def hold() -> None:
+        with client.lock(name, ttl=LONG, on_lost=report) as held:
+            client.kv.delete(name)
+            held.wait(LONG / 2)
+
+    with server.connect_synchronously() as client:
+        with pytest.raises(LockLost):
+            hold()
+        has_ended.set()
+        assert has_written.wait(10)
