@@ -80,8 +80,14 @@ class AsyncElection(_Candidate):
         super().__init__(connection, key, name, ttl)
 
         async def lead(held: HeldLock) -> None:
-            if work:
-                await work(held)
+            try:
+                if work:
+                    # In a task of its own, the work cannot change this task's count of cancellations.
+                    await asyncio.ensure_future(work(held))
+            except asyncio.CancelledError as error:
+                if self._task.cancelling():
+                    raise
+                raise RuntimeError("the leader's function was cancelled, or has awaited a cancelled task") from error
             if not self._task.cancelling():
                 await asyncio.Future()
 

@@ -124,3 +124,20 @@ async def test_fastapi_application_of_the_page_leads(server: Server, monkeypatch
     async with app.router.lifespan_context(app):
         await asyncio.to_thread(wait_for, lambda: app.state.election.is_leader, "a leader")
     assert not server.http("GET", "/v1/kv/elections/shop")[0].get("Session")
+
+
+@with_long_consul
+async def test_candidate_leads_again_after_its_work_has_awaited_a_cancelled_task(
+    server: Server, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(elections, "_PAUSE_SECONDS", 0.01)
+    terms: asyncio.Queue[HeldLock] = asyncio.Queue()
+
+    async def work(term: HeldLock) -> None:
+        terms.put_nowait(term)
+        cancelled = asyncio.Future[None]()
+        cancelled.cancel()
+        await cancelled
+
+    async with server.connect() as client, asyncio.timeout(10), client.elect(name, work, ttl=LONG):
+        assert (await terms.get()).token < (await terms.get()).token
