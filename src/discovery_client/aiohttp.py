@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from .registration import Registration, Service
-from .resolver import Resolver
+from .resolver import Resolver, get_default_resolver
 from .services import NoInstance
 
 
@@ -18,7 +18,7 @@ class Middleware:
     """
 
     def __init__(self, resolver: Resolver | None = None) -> None:
-        self._resolver = resolver or Resolver()
+        self._resolver = resolver or get_default_resolver()
 
     async def __call__(self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         """Send a request. Raises the errors of aiohttp."""

@@ -6,7 +6,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import httpx
 
-from .resolver import Attempts, Resolver
+from .resolver import Attempts, Resolver, get_default_resolver
 from .services import NoInstance
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class Transport(httpx.BaseTransport):
     """
 
     def __init__(self, resolver: Resolver | None = None, **options: Any) -> None:
-        self._resolver = resolver or Resolver()
+        self._resolver = resolver or get_default_resolver()
         self._pools = _Pools(lambda: httpx.HTTPTransport(**options))
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -66,7 +66,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
     """Transport for `httpx.AsyncClient` on asyncio, otherwise like `Transport`."""
 
     def __init__(self, resolver: Resolver | None = None, **options: Any) -> None:
-        self._resolver = resolver or Resolver()
+        self._resolver = resolver or get_default_resolver()
         self._pools = _Pools(lambda: httpx.AsyncHTTPTransport(**options))
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:

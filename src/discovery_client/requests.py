@@ -8,7 +8,7 @@ import requests
 from requests.adapters import HTTPAdapter
 from urllib3.exceptions import ConnectTimeoutError, ProtocolError
 
-from .resolver import Attempts, Resolver
+from .resolver import Attempts, Resolver, get_default_resolver
 from .services import Address, NoInstance
 
 
@@ -36,7 +36,7 @@ class Adapter(HTTPAdapter):
 
     def __init__(self, resolver: Resolver | None = None, **options: Any) -> None:
         super().__init__(**options)
-        self._resolver = resolver or Resolver()
+        self._resolver = resolver or get_default_resolver()
         self._process_id = os.getpid()
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:

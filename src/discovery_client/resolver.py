@@ -10,6 +10,7 @@ from bisect import bisect
 from collections import Counter
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from functools import cache
 from itertools import accumulate
 from typing import Final
 
@@ -96,6 +97,16 @@ class Resolver:
         finally:
             service.process_id = None
             service.set_ready()
+
+
+def get_default_resolver() -> Resolver:
+    """Return the resolver for the agent in the environment. With one for each session, watches would use up its connections."""
+    return _create_resolver(frozenset(item for item in os.environ.items() if item[0].startswith("CONSUL_")))
+
+
+@cache
+def _create_resolver(_environment: frozenset[tuple[str, str]]) -> Resolver:
+    return Resolver()
 
 
 class _Service:

@@ -25,6 +25,7 @@ from discovery_client import Client, Resolver
 from discovery_client.aiohttp import Middleware
 from discovery_client.httpx import AsyncTransport, Transport
 from discovery_client.requests import Session
+from discovery_client.resolver import get_default_resolver
 
 from ..ports import free_port
 from ..transport.certificates import Authority
@@ -299,3 +300,16 @@ async def test_examples_of_the_page_work(server: Server, start_backend, monkeypa
             await examples["fetch_with_async_httpx"](),
         ]
     assert list(map(int, texts)) == 4 * [backend.port]
+
+
+def test_sessions_without_a_resolver_share_one_watch(
+    server: Server, start_backend, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
+    server.register(name, start_backend().port)
+    for session in (Session(), Session(), httpx.Client(transport=Transport())):
+        with session:
+            session.get(f"http://{name}.service.consul/")
+    assert [thread.name for thread in threading.enumerate()].count(f"watch {name}.service.consul") == 1
+    get_default_resolver().close()
