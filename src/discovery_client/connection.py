@@ -1,8 +1,10 @@
 """Requests to the HTTP API of an agent."""
 
 import logging
+import math
 import os
 import ssl
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from json import dumps, loads
@@ -18,6 +20,8 @@ log: Final = logging.getLogger("discovery_client")
 
 DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 _IDLE_SECONDS: Final = 30.0
+_START_SECONDS: Final = 15.0
+"""Time after an outage in which Consul may refuse a valid token, because it has not loaded its tokens yet."""
 _NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
 
 Params = Mapping[str, str | int] | Sequence[tuple[str, str | int]]
@@ -95,6 +99,7 @@ class Connection:
         # A secret that was made from a file often ends with a line break, which no header may contain.
         self._token = token and token.strip()
         self._token_file = token_file
+        self._failed_at = -math.inf
         self._filtered_paths: set[str] = set()
         tls = (tls or _create_tls_context()) if has_tls else None
         # Each watch occupies a connection, so a limit would let watches delay other requests.
@@ -132,13 +137,13 @@ class Connection:
         try:
             response = await self.runtime.send(request, timeout)
         except _NO_RESPONSE as error:
+            self._failed_at = time.monotonic()
             is_late = isinstance(error, TimeoutError | httpcore.TimeoutException)
             reason = f"no response within {timeout or 0:.3g} s" if is_late else str(error) or repr(error)
             raise AgentUnavailable(f"the agent at {self.address} is unavailable: {reason}") from error
         content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
         if response.status >= 300 and (method, response.status) != ("GET", 404):
-            kind = PermissionDenied if response.status == 403 else ApiError
-            raise kind(response.status, content.decode(errors="replace").strip())
+            raise self._create_error(response.status, content.decode(errors="replace").strip())
         if fields.get("x-consul-results-filtered-by-acls") == "true" and path not in self._filtered_paths:
             self._filtered_paths.add(path)
             log.warning("the result of %s is incomplete, because the token may not read all of it", path)
@@ -147,6 +152,15 @@ class Connection:
             return Response(response.status, int(fields.get("x-consul-index", 0)), body, fields)
         except ValueError as error:
             raise ApiError(response.status, f"invalid response: {error}") from error
+
+    def _create_error(self, status: int, text: str) -> AgentError:
+        if status == 500:
+            self._failed_at = time.monotonic()
+        if status != 403:
+            return ApiError(status, text)
+        if "ACL not found" in text and time.monotonic() < self._failed_at + _START_SECONDS:
+            return AgentUnavailable(f"the agent at {self.address} is starting, or the token is unknown: {text}")
+        return PermissionDenied(status, text)
 
     def _read_token(self) -> str | None:
         try:

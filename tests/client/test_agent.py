@@ -2,11 +2,13 @@
 
 import tempfile
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import httpcore
 import pytest
 
 from discovery.testing import run_agent
-from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied
+from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied, connection
 from tests.ports import free_port
 from tests.transport.certificates import Authority
 
@@ -60,3 +62,16 @@ async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: P
             async with AsyncClient(f"127.0.0.1:{port}", tls_server_name="other.test") as agent:
                 with pytest.raises(AgentUnavailable, match="certificate"):
                     await agent.request("GET", "/v1/catalog/datacenters")
+
+
+def test_unknown_token_is_a_temporary_error_only_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal = httpcore.Response(403, content=b"ACL not found")
+    refusal.read()
+    client = Client()
+    monkeypatch.setattr(client._connection.runtime, "send", AsyncMock(side_effect=[refusal, OSError(), refusal, refusal]))
+    for kind in (PermissionDenied, AgentUnavailable, AgentUnavailable):
+        with pytest.raises(kind):
+            client.kv.get("a")
+    monkeypatch.setattr(connection, "_START_SECONDS", 0)
+    with pytest.raises(PermissionDenied):
+        client.kv.get("a")
