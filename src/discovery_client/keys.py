@@ -57,9 +57,15 @@ class AsyncKeys:
         return _parse_entries(await read(self._connection, _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}))
 
     async def get_settings(self, folder: str, *, datacenter: str = "") -> dict[str, str]:
-        """Return the values below `folder` as text, by their keys without the folder. Keys that end with `/` are left out."""
+        """Return the values below `folder` as text, by their keys without the folder. Keys that end with `/` are left out.
+
+        Raises `PermissionDenied` if there is none and the token may not read the folder.
+        """
         prefix = folder and folder.removesuffix("/") + "/"
         entries = await self.list(prefix, datacenter=datacenter)
+        if prefix and not entries:
+            # A list hides the keys that the token may not read. Only the read of a single key is refused.
+            await self.get_entry(prefix, datacenter=datacenter)
         return {key.removeprefix(prefix): entry.text for key, entry in entries.items() if not key.endswith("/")}
 
     async def put(self, key: str, value: str | bytes, *, flags: int = 0, datacenter: str = "") -> None:

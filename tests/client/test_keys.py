@@ -100,3 +100,13 @@ async def test_short_examples_of_the_page_work(server: Server, monkeypatch: pyte
     examples["run_alone"](pages.__setitem__)
     assert list(pages) == [0, 1, 2]
     assert pages[0] > 0
+
+
+@with_long_consul
+def test_forgotten_token_does_not_look_like_an_empty_folder(server: Server, name: str) -> None:
+    token = server.create_token(name, f'key_prefix "{name}/" {{ policy = "read" }}')
+    with server.connect_synchronously(token) as client, server.connect_synchronously("") as anonymous:
+        assert client.kv.get_settings(name) == {}
+        server.http("PUT", f"/v1/kv/{name}/color", b"blue")
+        with pytest.raises(PermissionDenied):
+            anonymous.kv.get_settings(name)
