@@ -121,7 +121,7 @@ class Connection:
         A `GET` returns status 404 as a response, because a missing key has an index too. Raises `ApiError` for other error
         statuses, and `AgentUnavailable`.
         """
-        target = f"{quote(path)}?{urlencode(params)}" if params else quote(path)
+        target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(params)}" if params else "")
         headers = {"Host": self._url.netloc}
         if token := self._read_token():
             headers["X-Consul-Token"] = token

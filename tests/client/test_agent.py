@@ -75,3 +75,12 @@ def test_unknown_token_is_a_temporary_error_only_after_an_outage(monkeypatch: py
     monkeypatch.setattr(connection, "_START_SECONDS", 0)
     with pytest.raises(PermissionDenied):
         client.kv.get("a")
+
+
+@pytest.mark.parametrize(("path", "target"), [("/", b"/v1/status/leader"), ("/staging/", b"/staging/v1/status/leader")])
+def test_path_of_the_address_is_kept(path: str, target: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, send = Client(f"http://proxy{path}"), AsyncMock(side_effect=OSError)
+    monkeypatch.setattr(client._connection.runtime, "send", send)
+    with pytest.raises(AgentUnavailable):
+        client.request("GET", "/v1/status/leader")
+    assert send.call_args.args[0]["url"].target == target
