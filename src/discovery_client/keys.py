@@ -98,7 +98,10 @@ class AsyncKeys:
             raise TypeError(f"the value for {key!r} is {type(value).__name__}: expected str or bytes, as from json.dumps")
         if datacenter:
             params["dc"] = datacenter
-        return (await self._connection.request(method, to_path(key), params=params, data=value)).body is True
+        response = await self._connection.request(method, to_path(key), params=params, data=value)
+        if not isinstance(response.body, bool):
+            raise ApiError(response.status, f"the response for {key!r} is neither true nor false; check the agent's address")
+        return response.body
 
 
 class Keys(Blocking[AsyncKeys]):

@@ -19,6 +19,7 @@ from typing import Any, Final
 from .connection import DEFAULT_TIMEOUT_SECONDS, AgentError, ApiError, Connection, PermissionDenied, Response, is_temporary, log
 from .keys import AsyncKeys, Entry, parse_entry, to_path
 from .runtime import AsyncioRuntime, cancel_on
+from .watches import get_items
 
 DEFAULT_TTL_SECONDS: Final = 15.0
 _FLAGS: Final = 0x2DDCCBC058A50C18
@@ -311,7 +312,7 @@ class Contender:
         wait = max(min(_WAIT_SECONDS, self._deadline - time.monotonic()), 0.001) if index else 0
         params = {"consistent": ""} | ({"index": str(index), "wait": f"{wait:f}s"} if index else {})
         response = await self._request("GET", self._path, wait * 17 / 16 + DEFAULT_TIMEOUT_SECONDS, params=params)
-        return None if response.status == 404 else parse_entry(response.body), response.index
+        return parse_entry(get_items(self._path, response)), response.index
 
     async def _write(self, operation: str, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> bool:
         params = {operation: self._session, "flags": str(_FLAGS)}

@@ -27,10 +27,11 @@ _MAX_PAUSE_SECONDS: Final = 3.0
 async def read(connection: Connection, path: str, params: Mapping[str, str]) -> list[Any]:
     """Return the items of a response. Empty parameters are left out."""
     query = {name: value for name, value in params.items() if value}
-    return _get_items(path, await connection.request("GET", path, params=query))
+    return get_items(path, await connection.request("GET", path, params=query))
 
 
-def _get_items(path: str, response: Response) -> list[Any]:
+def get_items(path: str, response: Response) -> list[Any]:
+    """Return the items of the response to a read. Raises `ApiError` if it is not from an agent."""
     # The status 404 of a different server must not look like a missing key.
     if "x-consul-index" not in response.headers:
         raise ApiError(response.status, f"the response for {path} has no index; check the name and the agent's address")
@@ -76,7 +77,7 @@ async def watch(
             await connection.runtime.sleep(pause * random.uniform(0.5, 1))
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
             continue
-        items = _get_items(path, response)
+        items = get_items(path, response)
         if tries_stale:
             tries_stale = False
             # A server that has just started may not have loaded its data yet.

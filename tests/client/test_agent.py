@@ -8,7 +8,7 @@ import httpcore
 import pytest
 
 from discovery.testing import run_agent
-from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied, connection
+from discovery_client import AgentUnavailable, ApiError, AsyncClient, Client, PermissionDenied, connection
 from tests.ports import free_port
 from tests.transport.certificates import Authority
 
@@ -84,3 +84,12 @@ def test_path_of_the_address_is_kept(path: str, target: bytes, monkeypatch: pyte
     with pytest.raises(AgentUnavailable):
         client.request("GET", "/v1/status/leader")
     assert send.call_args.args[0]["url"].target == target
+
+
+def test_page_of_a_different_server_is_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    page, client = httpcore.Response(200, content=b"<html>"), Client()
+    page.read()
+    monkeypatch.setattr(client._connection.runtime, "send", AsyncMock(return_value=page))
+    for call in (lambda: client.kv.delete("a"), lambda: client.kv.check_and_set("a", "", index=0), client.lock("a").__enter__):
+        with pytest.raises(ApiError, match="agent's address"):
+            call()
