@@ -12,13 +12,14 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from .connection import DEFAULT_TIMEOUT_SECONDS, AgentError, ApiError, Connection, PermissionDenied, Response, is_temporary, log
 from .keys import AsyncKeys, Entry, parse_entry, to_path
-from .runtime import AsyncioRuntime
+from .runtime import AsyncioRuntime, cancel_on
+from .watches import get_items
 
 DEFAULT_TTL_SECONDS: Final = 15.0
 _FLAGS: Final = 0x2DDCCBC058A50C18
@@ -89,6 +90,22 @@ class HeldLock:
             self._valid_until = -math.inf
             self._ended.set()
             return True
+
+
+class SingleUse:
+    """Context manager that refuses a second entry, also as a decorator. Two blocks with one session would both hold the key."""
+
+    def __init__(self, inner: AbstractAsyncContextManager[HeldLock]) -> None:
+        self._inner = inner
+        self._is_used = threading.Lock()
+
+    async def __aenter__(self) -> HeldLock:
+        if not self._is_used.acquire(blocking=False):
+            raise RuntimeError("the result of lock() was already used: call lock() again for each `with` block")
+        return await self._inner.__aenter__()
+
+    async def __aexit__(self, *exception: Any) -> bool | None:
+        return await self._inner.__aexit__(*exception)
 
 
 class Contender:
@@ -191,7 +208,9 @@ class Contender:
             except Exception as error:
                 reason = str(error) or repr(error)
             if held._end(reason) and on_lost:
-                on_lost()
+                # The end of the block must not cancel the requests of the application.
+                with cancel_on(None):
+                    on_lost()
 
         jobs = []
         try:
@@ -293,7 +312,7 @@ class Contender:
         wait = max(min(_WAIT_SECONDS, self._deadline - time.monotonic()), 0.001) if index else 0
         params = {"consistent": ""} | ({"index": str(index), "wait": f"{wait:f}s"} if index else {})
         response = await self._request("GET", self._path, wait * 17 / 16 + DEFAULT_TIMEOUT_SECONDS, params=params)
-        return None if response.status == 404 else parse_entry(response.body), response.index
+        return parse_entry(get_items(self._path, response)), response.index
 
     async def _write(self, operation: str, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> bool:
         params = {operation: self._session, "flags": str(_FLAGS)}

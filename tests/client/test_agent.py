@@ -2,11 +2,13 @@
 
 import tempfile
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import httpcore
 import pytest
 
 from discovery.testing import run_agent
-from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied
+from discovery_client import AgentUnavailable, ApiError, AsyncClient, Client, PermissionDenied, connection
 from tests.ports import free_port
 from tests.transport.certificates import Authority
 
@@ -60,3 +62,34 @@ async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: P
             async with AsyncClient(f"127.0.0.1:{port}", tls_server_name="other.test") as agent:
                 with pytest.raises(AgentUnavailable, match="certificate"):
                     await agent.request("GET", "/v1/catalog/datacenters")
+
+
+def test_unknown_token_is_a_temporary_error_only_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal = httpcore.Response(403, content=b"ACL not found")
+    refusal.read()
+    client = Client()
+    monkeypatch.setattr(client._connection.runtime, "send", AsyncMock(side_effect=[refusal, OSError(), refusal, refusal]))
+    for kind in (PermissionDenied, AgentUnavailable, AgentUnavailable):
+        with pytest.raises(kind):
+            client.kv.get("a")
+    monkeypatch.setattr(connection, "_START_SECONDS", 0)
+    with pytest.raises(PermissionDenied):
+        client.kv.get("a")
+
+
+@pytest.mark.parametrize(("path", "target"), [("/", b"/v1/status/leader"), ("/staging/", b"/staging/v1/status/leader")])
+def test_path_of_the_address_is_kept(path: str, target: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, send = Client(f"http://proxy{path}"), AsyncMock(side_effect=OSError)
+    monkeypatch.setattr(client._connection.runtime, "send", send)
+    with pytest.raises(AgentUnavailable):
+        client.request("GET", "/v1/status/leader")
+    assert send.call_args.args[0]["url"].target == target
+
+
+def test_page_of_a_different_server_is_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    page, client = httpcore.Response(200, content=b"<html>"), Client()
+    page.read()
+    monkeypatch.setattr(client._connection.runtime, "send", AsyncMock(return_value=page))
+    for call in (lambda: client.kv.delete("a"), lambda: client.kv.check_and_set("a", "", index=0), client.lock("a").__enter__):
+        with pytest.raises(ApiError, match="agent's address"):
+            call()

@@ -236,3 +236,33 @@ async def test_failed_release_is_repeated_without_a_lock_delay(server: Server, n
             agent.release_failures.append(failure)
         async with agent.lock(name, ttl=LONG, timeout=LONG / 2):
             assert not agent.release_failures
+
+
+async def test_result_of_lock_serves_only_one_block(server: Server, name: str) -> None:
+    async with server.connect() as agent:
+        lock = agent.lock(name, ttl=LONG)
+        # As a decorator, it would give the same session to concurrent calls.
+        assert not callable(lock)
+        async with lock:
+            with pytest.raises(RuntimeError, match="already used"):
+                await lock.__aenter__()
+
+
+def test_on_lost_can_use_the_client_after_the_block_has_ended(server: Server, name: str) -> None:
+    has_ended, has_written = threading.Event(), threading.Event()
+
+    def report() -> None:
+        has_ended.wait()
+        client.kv.put(f"{name}/lost", "1")
+        has_written.set()
+
+    def hold() -> None:
+        with client.lock(name, ttl=LONG, on_lost=report) as held:
+            client.kv.delete(name)
+            held.wait(LONG / 2)
+
+    with server.connect_synchronously() as client:
+        with pytest.raises(LockLost):
+            hold()
+        has_ended.set()
+        assert has_written.wait(10)
