@@ -64,7 +64,7 @@ def test_every_command_has_a_help_page(path: tuple[str, ...], capsys: pytest.Cap
 
 
 def test_help_groups_commands_by_task(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    added = dict.fromkeys(("status", "without-task"), COMMANDS["version",])
+    added = {"without-task": COMMANDS["version",]}
     monkeypatch.setattr("discovery.cli.main.PROGRAM", COMMAND_TREE._replace(commands={**added, **COMMAND_TREE.commands}))
     assert call((), "-h") == 0
     sections = re.findall(r"^  (\w.*):\n((?:    .*\n)+)", capsys.readouterr().out, re.MULTILINE)
