@@ -53,3 +53,12 @@ def test_failed_member_of_another_datacenter_prevents_the_rotation(two_datacente
     two_datacenters.set_response("GET /v1/health/state/critical?dc=dc2", [{"Node": "b", "CheckID": "serfHealth"}])
     assert "b in dc2" in run("keyring", "rotate", address=two_datacenters.address).err
     assert all(line.startswith("GET") for line in two_datacenters.request_lines)
+
+
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [(b"a: Keyring is empty (encryption not enabled)", '"discovery keygen"'), (b"2/3 nodes reported success", '"force-leave"')],
+)
+def test_rotation_that_cannot_start_names_the_next_step(two_datacenters: FakeAgent, reason: bytes, advice: str) -> None:
+    two_datacenters.set_response(f"GET {PATH}", reason, 500)
+    assert advice in run("keyring", "rotate", address=two_datacenters.address).err

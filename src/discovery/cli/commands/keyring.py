@@ -25,6 +25,16 @@ _PROGRESS_TEXTS: Final = {
     "use": "==> Changing primary gossip encryption key...",
     "remove": "==> Removing gossip encryption key...",
 }
+_REPAIR_MEMBERS: Final = (
+    'Start any failed members or remove them with "force-leave", which loses their services and sessions. '
+    'Then run "keyring rotate" again.'
+)
+_START_ADVICE: Final = {
+    "encryption not enabled": 'These agents have no key to replace. Their first key is "encrypt" in the configuration, '
+    'the same for all agents. "discovery keygen" creates one.',
+    "nodes reported success": f'Not all members have responded. "discovery members" shows the failed ones. {_REPAIR_MEMBERS}',
+}
+"""Next steps by a part of the error for the list of keys."""
 
 
 def _find_failed_members(client: Client) -> list[str]:
@@ -61,13 +71,20 @@ def _run(args: Arguments) -> int:
 def _rotate(args: Arguments) -> None:
     client, params, new_key = create_client(args), _build_relay_params(args), _create_key()
     with Progress("Rotating the key") as progress:
-        with error_context("Rotation not started"):
-            old_keys = sorted({key for pool in client.get(_PATH, params).json() for key in pool["Keys"]})
+        old_keys = _read_old_keys(client, params)
         for action, key in (("install", new_key), ("use", new_key), *(("remove", key) for key in old_keys)):
             if not is_json(args):
                 progress.print(_PROGRESS_TEXTS[action])
             _run_rotation_step(client, action, key, params)
     print_result(args, f'All members use the new key. Set "encrypt" in their configuration to:\n{new_key}', {"Key": new_key})
+
+
+def _read_old_keys(client: Client, params: dict[str, str]) -> list[str]:
+    try:
+        return sorted({key for pool in client.get(_PATH, params).json() for key in pool["Keys"]})
+    except RequestError as error:
+        advice = next((f"\n{text}" for cause, text in _START_ADVICE.items() if cause in error.problem), "")
+        raise CommandError(f"Rotation not started: {error}{advice}") from None
 
 
 def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, str]) -> None:
@@ -78,8 +95,7 @@ def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, 
         _change_keys(client, action, key, params)
     except RequestError as error:
         raise CommandError(
-            f'Rotation stopped at the step "{action}": {error}\nThe old key may still be valid. Start any failed members or '
-            'remove them with "force-leave", which loses their services and sessions. Then run "keyring rotate" again.'
+            f'Rotation stopped at the step "{action}": {error}\nThe old key may still be valid. {_REPAIR_MEMBERS}'
         ) from None
 
 
@@ -100,7 +116,7 @@ def _run_action(args: Arguments) -> None:
 def _find_action(args: Arguments) -> str:
     chosen = [action for action in _ACTIONS if args.values[action]]
     if not chosen:
-        raise UsageError("Missing action: use one of -list, -list-primary, -install, -use and -remove")
+        raise UsageError("Missing action: use one of -list, -list-primary, -install, -use, -remove and rotate")
     if len(chosen) > 1:
         raise CommandError("Only a single action is allowed")
     return chosen[0]
