@@ -99,3 +99,10 @@ def test_restore_asks_only_on_a_terminal(
         assert SNAPSHOT(["restore", f"-http-addr={fake_agent.address}", *arguments[1:], str(file)], load_schema) == code
     assert (f"tokens in the datacenter of {fake_agent.address}" in screen.getvalue()) == is_asked
     assert fake_agent.request_lines == ([] if code else ["PUT /v1/snapshot"])
+
+
+@pytest.mark.parametrize("reason", [b"No known Consul servers", b"rpc error getting client: 10.0.0.1:8300: dial timed out"])
+def test_status_without_a_server_names_doctor(fake_agent: FakeAgent, reason: bytes) -> None:
+    fake_agent.set_response("GET /v1/status/leader", reason, 500)
+    result = run("status", address=fake_agent.address)
+    assert (result.code, 'Run "discovery doctor"' in result.out) == (1, True)

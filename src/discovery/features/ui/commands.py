@@ -93,6 +93,8 @@ def _read_report(client: Client) -> _Json:
 def _describe_failure(error: RequestError) -> str:
     if isinstance(error, StatusError) and error.status == 404:
         return "The agent does not have the summary of services. It must be a release of discovery after 0.2."
+    if isinstance(error, StatusError) and error.text.startswith(("No known Consul servers", "rpc error getting client")):
+        return f'The agent cannot reach a server: {error.text}. Run "discovery doctor" on its machine, and on a server.'
     return f"The state cannot be read: {error}"
 
 
