@@ -47,6 +47,17 @@ def test_unknown_command_gets_a_suggestion(
     assert capsys.readouterr().err.startswith(f'Unknown command "{typed}". Did you mean "{meant}"?\n')
 
 
+def test_list_of_commands_does_not_push_a_suggestion_off_the_screen(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["stauts"]) == 127
+    assert len(capsys.readouterr().err.splitlines()) == 3
+
+
+@pytest.mark.parametrize(("words", "usage"), [("status", "status"), ("kv put", "kv put"), ("lock a false", "lock")])
+def test_help_before_a_command_shows_its_page(words: str, usage: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call(("help", *words.split()), "x") == 0
+    assert capsys.readouterr().out.startswith(f"Usage: discovery {usage} [options]")
+
+
 @pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
 def test_help_is_printed_to_stdout(flag: str) -> None:
     result = run(flag)

@@ -126,14 +126,16 @@ class Group(NamedTuple):
         print(*lines, sep="\n", file=sys.stdout if first in HELP_FLAGS else sys.stderr)
         return 0 if first in HELP_FLAGS else 1
 
-    def report_unknown(self, name: str, load_schema: LoadSchema) -> None:
-        """Print that there is no command `name`, and the most similar one. Print nothing for no name or a flag."""
+    def report_unknown(self, name: str, load_schema: LoadSchema) -> bool:
+        """Print that there is no command `name`, and return whether one was suggested. Print nothing for no name or a flag."""
         import difflib
 
-        if name and name != "help" and not name.startswith("-"):
-            similar = difflib.get_close_matches(name.lower(), self.with_features(load_schema).commands, n=1)
-            hint = f' Did you mean "{similar[0]}"?' if similar else ""
-            print(f'Unknown command "{name}".{hint}\n', file=sys.stderr)
+        if not name or name == "help" or name.startswith("-"):
+            return False
+        similar = difflib.get_close_matches(name.lower(), self.with_features(load_schema).commands, n=1)
+        hint = f' Did you mean "{similar[0]}"?' if similar else ""
+        print(f'Unknown command "{name}".{hint}\n', file=sys.stderr)
+        return bool(similar)
 
     def find(self, name: str, load_schema: LoadSchema) -> "Handler | None":
         """Import and return a command. Only a name that the group itself lacks loads the schema."""

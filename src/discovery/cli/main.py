@@ -104,11 +104,22 @@ def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         first, arguments = "version", ["version"]
     if command := PROGRAM.find(first, load_schema):
         return command(arguments[1:], load_schema)
-    PROGRAM.report_unknown(first, load_schema)
+    if first == "help" and (topic := _find_command(PROGRAM, arguments[1:], load_schema)) is not PROGRAM:
+        return topic(["-help"], load_schema)
+    if PROGRAM.report_unknown(first, load_schema):
+        # The list of commands would push the suggestion off the screen.
+        print(f'"{program_name()} -help" lists all commands.', file=sys.stderr)
+        return _UNKNOWN_COMMAND
     commands = _format_tasks(PROGRAM.with_features(load_schema))
     usage = f"Usage: {program_name()} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{commands}\n"
     print(usage, file=sys.stdout if first in HELP_FLAGS else sys.stderr)
     return 0 if first in HELP_FLAGS else _UNKNOWN_COMMAND
+
+
+def _find_command(parent: Action | Group, words: Sequence[str], load_schema: LoadSchema) -> Action | Group:
+    """Return the command that the first words name, or else `parent`."""
+    command = parent.find(words[0], load_schema) if words and isinstance(parent, Group) else None
+    return _find_command(command, words[1:], load_schema) if command else parent
 
 
 def _format_tasks(program: Group) -> str:
