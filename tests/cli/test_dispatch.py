@@ -47,6 +47,17 @@ def test_unknown_command_gets_a_suggestion(
     assert capsys.readouterr().err.startswith(f'Unknown command "{typed}". Did you mean "{meant}"?\n')
 
 
+def test_list_of_commands_does_not_push_a_suggestion_off_the_screen(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["stauts"]) == 127
+    assert len(capsys.readouterr().err.splitlines()) == 3
+
+
+@pytest.mark.parametrize(("words", "usage"), [("status", "status"), ("kv put", "kv put"), ("lock a false", "lock")])
+def test_help_before_a_command_shows_its_page(words: str, usage: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call(("help", *words.split()), "x") == 0
+    assert capsys.readouterr().out.startswith(f"Usage: discovery {usage} [options]")
+
+
 @pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
 def test_help_is_printed_to_stdout(flag: str) -> None:
     result = run(flag)
@@ -64,7 +75,7 @@ def test_every_command_has_a_help_page(path: tuple[str, ...], capsys: pytest.Cap
 
 
 def test_help_groups_commands_by_task(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    added = dict.fromkeys(("status", "without-task"), COMMANDS["version",])
+    added = {"without-task": COMMANDS["version",]}
     monkeypatch.setattr("discovery.cli.main.PROGRAM", COMMAND_TREE._replace(commands={**added, **COMMAND_TREE.commands}))
     assert call((), "-h") == 0
     sections = re.findall(r"^  (\w.*):\n((?:    .*\n)+)", capsys.readouterr().out, re.MULTILINE)
