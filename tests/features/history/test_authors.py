@@ -222,9 +222,9 @@ def test_other_datacenter_is_named_and_copies_have_no_author(tmp_path: Path) -> 
         ann.send(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "far"})
         expect([primary], "objects?name=far", (), [(ann.at("s2.dc2"),)] * 2)
         expect([secondary], "objects?name=far", (), [(None,)] * 2)
-        send(primary, "PUT", f"acl/token/{ANONYMOUS_ACCESSOR}", {"Description": "nobody", "Policies": [{"ID": policy["ID"]}]})
+        send(primary, "PUT", f"acl/token/{ANONYMOUS_ACCESSOR}", {"Description": "no token", "Policies": [{"ID": policy["ID"]}]})
         primary.put("k/open", b"1")
-        expect([primary], "kv?key=k/open", (), [((ANONYMOUS_ACCESSOR, "nobody", "s1"),)])
+        expect([primary], "kv?key=k/open", (), [((ANONYMOUS_ACCESSOR, "no token", "s1"),)])
 
 
 def test_ranged_keys_have_authors(tmp_path: Path) -> None:
