@@ -82,6 +82,7 @@ def read_recipe(page: Path, heading: str) -> str:
 def test_recipes_let_curl_reach_a_service_by_its_name(tmp_path: Path) -> None:
     paths = {resolver.program: resolver.path() for resolver in (SystemdResolved, Dnsmasq, Unbound)}
     if missing := [program for program, path in paths.items() if path is None]:
+        # pip cannot install a resolver. `.ci/run` provides all three, and fails on this skip.
         pytest.skip(f"{missing[0]} is not installed")
     call = read_recipe(DOCS / "dns.md", "Call a service by its name")
     recipes = [(program, read_recipe(DOCS / "dns.md", f"Forward DNS with {program}") + call) for program in paths]

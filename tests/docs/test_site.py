@@ -3,7 +3,6 @@
 import html
 import json
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ from discovery.__main__ import load_schema
 from discovery.config import schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
+from tests.transport.peers import needs
 
 from .pages import DOCS, ROOT
 
@@ -90,7 +90,7 @@ def test_code_is_highlighted_and_has_a_copy_button(site: Path) -> None:
     assert "content.code.copy" in page
 
 
-@pytest.mark.skipif(not shutil.which("node"), reason="node is not in PATH")
+@needs("node")  # The search of the site is JavaScript.
 def test_search_finds_the_guide_of_each_everyday_task(site: Path) -> None:
     output = subprocess.check_output(["node", Path(__file__).with_name("search.js"), site, *SEARCHES], text=True)
     misses = []
