@@ -89,7 +89,7 @@ def test_chart_passes_lint() -> None:
     run(HELM, "lint", "--strict", CHART)
 
 
-@pytest.mark.parametrize("value", ["servers.replicas=2", "servers.replica=5", "clients.hostPath=data", "image.tag="])
+@pytest.mark.parametrize("value", ["servers.replicas=2", "servers.replica=5", "clients.hostPath=data", "image.repository="])
 def test_chart_refuses_invalid_value(value: str) -> None:
     done = subprocess.run([HELM, "template", CHART, "--set", value], capture_output=True, text=True, check=False)
     assert done.returncode != 0

@@ -2,10 +2,14 @@
 
 image:
   repository: discovery
-  tag: latest
+  # Default: appVersion in Chart.yaml.
+  tag: ""
   pullPolicy: IfNotPresent
   # Names of the secrets for your registry.
   pullSecrets: []
+
+# Further labels of all objects and pods.
+commonLabels: {}
 
 servers:
   # 3 tolerate one failure, and 5 tolerate two.
@@ -33,6 +37,13 @@ servers:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  # The following values have the format of a pod's fields. They add to what the chart sets.
+  affinity: {}
+  extraEnv: []
+  extraEnvFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 clients:
   # Whether each node runs a client agent.
@@ -50,3 +61,9 @@ clients:
     - operator: Exists
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  affinity: {}
+  extraEnv: []
+  extraEnvFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []

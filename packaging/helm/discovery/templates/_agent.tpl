@@ -10,8 +10,23 @@ app.kubernetes.io/component: {{ .role }}
 name: {{ .name | default (printf "%s-%s" .top.Release.Name .role) | quote }}
 namespace: {{ .top.Release.Namespace | quote }}
 labels:
-  {{- include "discovery.selector" . | nindent 2 }}
+  {{- include "discovery.labels" . | nindent 2 }}
   app.kubernetes.io/managed-by: {{ .top.Release.Service }}
+{{- end }}
+
+{{/* The selector, the labels of all objects, and the optional further "labels". */}}
+{{- define "discovery.labels" -}}
+{{- include "discovery.selector" . }}
+{{- range $key, $value := merge dict (.labels | default dict) (.top.Values.commonLabels | default dict) }}
+{{- if regexMatch "^app.kubernetes.io/(name|instance|component|managed-by)$" $key }}
+{{- fail (printf "The chart sets the label %s itself. Remove it from your values." $key) }}
+{{- end }}
+{{ quote $key }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
+{{- define "discovery.image" -}}
+{{ printf "%s:%s" .top.Values.image.repository (.top.Values.image.tag | default .top.Chart.AppVersion) | quote }}
 {{- end }}
 
 {{/* Template of a pod. It ends with the list of volumes, so that the caller can add to that list and to "spec". */}}
@@ -22,11 +37,18 @@ labels:
 {{- $secret := $values.secret | default (printf "%s-%s" $release .role) -}}
 metadata:
   labels:
-    {{- include "discovery.selector" . | nindent 4 }}
+    {{- include "discovery.labels" (dict "top" .top "role" .role "labels" $values.podLabels) | nindent 4 }}
   annotations: {{ toJson $values.podAnnotations }}
 spec:
   nodeSelector: {{ toJson $values.nodeSelector }}
   tolerations: {{ toJson $values.tolerations }}
+  {{- $affinity := deepCopy ($values.affinity | default dict) }}
+  {{- /* The optional "antiAffinity" has the caller's terms. Those of the values are added to them. */}}
+  {{- range $kind, $terms := .antiAffinity }}
+  {{- $own := $affinity.podAntiAffinity | default dict }}
+  {{- $_ := set $affinity "podAntiAffinity" (set $own $kind (concat $terms (get $own $kind | default list))) }}
+  {{- end }}
+  affinity: {{ toJson $affinity }}
   priorityClassName: {{ quote $values.priorityClassName }}
   {{- with $image.pullSecrets }}
   imagePullSecrets:
@@ -46,7 +68,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: agent
-      image: {{ printf "%s:%s" $image.repository $image.tag | quote }}
+      image: {{ include "discovery.image" . }}
       imagePullPolicy: {{ $image.pullPolicy }}
       args:
         - agent
@@ -70,6 +92,13 @@ spec:
           valueFrom: {fieldRef: {fieldPath: {{ eq .role "server" | ternary "metadata.name" "spec.nodeName" }}}}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        {{- range $values.extraEnv }}
+        {{- if has .name (list "CONSUL_CONFIG_DIR" "CONSUL_DATA_DIR" "NODE_NAME" "POD_IP") }}
+        {{- fail (printf "The chart sets the variable %s itself. Remove it from extraEnv." .name) }}
+        {{- end }}
+        - {{ toJson . }}
+        {{- end }}
+      envFrom: {{ toJson $values.extraEnvFrom }}
       # This request needs a leader, but no token. There is no liveness probe, because restarts would prolong an outage.
       readinessProbe:
         exec:
@@ -85,6 +114,9 @@ spec:
         - {name: config, mountPath: /etc/discovery, readOnly: true}
         - {name: data, mountPath: /var/lib/discovery}
         - {name: tmp, mountPath: /tmp}
+        {{- range $values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
   volumes:
     - name: config
       projected:
@@ -99,4 +131,7 @@ spec:
                 - {key: agent-key.pem, path: tls/agent-key.pem}
     - name: tmp
       emptyDir: {}
+    {{- range $values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
 {{- end }}

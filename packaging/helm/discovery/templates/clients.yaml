@@ -35,7 +35,7 @@ spec:
       # Kubernetes creates a hostPath folder for root, and does not apply fsGroup to it.
       initContainers:
         - name: set-owner
-          image: {{ printf "%s:%s" .Values.image.repository .Values.image.tag | quote }}
+          image: {{ include "discovery.image" $agent }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [chown, "8500:8500", /data]
           resources: {{ toJson .Values.clients.resources }}

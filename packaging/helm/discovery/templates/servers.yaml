@@ -50,14 +50,10 @@ spec:
         resources:
           requests: {storage: {{ quote $values.storage.size }}}
   template:
+    {{- $apart := dict "topologyKey" "kubernetes.io/hostname" }}
+    {{- $_ := set $apart "labelSelector" (dict "matchLabels" (include "discovery.selector" $agent | fromYaml)) }}
+    {{- $_ := set $agent "antiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $apart)) }}
     {{- include "discovery.pod" $agent | nindent 4 }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "discovery.selector" $agent | nindent 18 }}
       topologySpreadConstraints:
         - topologyKey: {{ quote $values.zones.label }}
           maxSkew: 1
