@@ -12,7 +12,7 @@ image:
 commonLabels: {}
 
 servers:
-  # 3 tolerate one failure, and 5 tolerate two.
+  # 3 tolerate one failure, and 5 tolerate two. 1 is for a laptop, and 6 for redundancy zones.
   replicas: 3
   # Secret with the folder that "discovery init" wrote for the servers. Default: RELEASE-server.
   secret: ""
@@ -24,12 +24,23 @@ servers:
     # true: a server waits until it can start in a zone with the fewest servers. Nodes without the label get no server.
     # false: Kubernetes prefers such a zone.
     required: false
+    # Whether one server of each zone votes, and the others stand by. Implies "required".
+    redundancy: false
   # Time that a replaced server gets to catch up before the next one stops.
   minReadySeconds: 30
   storage:
     size: 10Gi
     # Default: the default class of the cluster.
     className: ""
+  # Volume for the hourly backups. By default they are on the volume of the data.
+  backups:
+    # One more volume for each server.
+    storage:
+      enabled: false
+      size: 10Gi
+      className: ""
+    # Or the name of a claim that all servers share. For several servers it needs the mode ReadWriteMany.
+    existingClaim: ""
   # A CPU limit would delay heartbeats, and the other agents would consider this one failed.
   resources:
     requests: {cpu: 500m, memory: 512Mi}
@@ -67,3 +78,36 @@ clients:
   extraEnvFrom: []
   extraVolumes: []
   extraVolumeMounts: []
+
+ui:
+  # Service RELEASE-ui, which leads from port 443 to the HTTPS port of the servers.
+  service:
+    enabled: false
+    type: ClusterIP
+    annotations: {}
+  # Addresses under which browsers open the interface, such as https://discovery.example.com. Under other names they cannot write.
+  origins: []
+  # false: the HTTPS port accepts callers without a certificate, such as an ingress controller. They still need a token.
+  requireClientCertificate: true
+
+# Objects for the Prometheus Operator.
+metrics:
+  # Labels by which your Prometheus selects them, such as {release: kube-prometheus-stack}.
+  labels: {}
+  podMonitor:
+    enabled: false
+    # Secret with discovery.token, ca.pem, agent.pem and agent-key.pem. Default: RELEASE-prometheus.
+    secret: ""
+  prometheusRule:
+    enabled: false
+
+# Limits incoming connections to the pods of this release and these sources, which have the format of "from" in a NetworkPolicy.
+networkPolicy:
+  enabled: false
+  # To HTTP and DNS of the client agents. Include CoreDNS. Default: all pods.
+  applicationsFrom:
+    - namespaceSelector: {}
+  # To HTTPS of the servers: Prometheus, an ingress controller, operators.
+  httpsFrom: []
+  # To gossip and RPC: agents on other machines, and servers of other datacenters.
+  agentsFrom: []

@@ -29,7 +29,8 @@ labels:
 {{ printf "%s:%s" .top.Values.image.repository (.top.Values.image.tag | default .top.Chart.AppVersion) | quote }}
 {{- end }}
 
-{{/* Template of a pod. It ends with the list of volumes, so that the caller can add to that list and to "spec". */}}
+{{/* Template of a pod. It ends with the list of volumes, so that the caller can add to that list and to "spec".
+The dictionary can have further "args" and "mounts" of the agent. */}}
 {{- define "discovery.pod" -}}
 {{- $release := .top.Release.Name }}
 {{- $image := .top.Values.image }}
@@ -82,9 +83,16 @@ spec:
         # Applications run in other pods.
         - -client=0.0.0.0
         {{- end }}
+        {{- range .args }}
+        - {{ replace "$" "$$" . | quote }}
+        {{- end }}
         {{- with $values.config }}
         - {{ printf "-hcl=%s" . | replace "$" "$$" | quote }}
         {{- end }}
+      {{- if eq .role "server" }}
+      ports:
+        - {name: https, containerPort: 8501}
+      {{- end }}
       env:
         - {name: CONSUL_CONFIG_DIR, value: /etc/discovery}
         - {name: CONSUL_DATA_DIR, value: /var/lib/discovery}
@@ -114,7 +122,7 @@ spec:
         - {name: config, mountPath: /etc/discovery, readOnly: true}
         - {name: data, mountPath: /var/lib/discovery}
         - {name: tmp, mountPath: /tmp}
-        {{- range $values.extraVolumeMounts }}
+        {{- range concat (.mounts | default list) ($values.extraVolumeMounts | default list) }}
         - {{ toJson . }}
         {{- end }}
   volumes:

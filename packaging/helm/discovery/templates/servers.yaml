@@ -1,5 +1,27 @@
 {{- $agent := dict "top" . "role" "server" }}
-{{- $values := .Values.servers -}}
+{{- $values := .Values.servers }}
+{{- $backups := $values.backups }}
+{{- if and $backups.storage.enabled $backups.existingClaim }}
+{{- fail "Backups have one volume. Set either servers.backups.storage.enabled or servers.backups.existingClaim." }}
+{{- end }}
+{{- if and (eq (int $values.replicas) 6) (not $values.zones.redundancy) }}
+{{- fail "Six voters tolerate no more failures than five. Set servers.replicas to 5 or 7, or set servers.zones.redundancy." }}
+{{- end }}
+{{- $args := list }}
+{{- if or $backups.storage.enabled $backups.existingClaim }}
+{{- $_ := set $agent "mounts" (list (dict "name" "backups" "mountPath" "/var/lib/discovery-backups")) }}
+{{- $args = append $args `-hcl=backup { directory = "/var/lib/discovery-backups" }` }}
+{{- end }}
+{{- if $values.zones.redundancy }}
+{{- $args = concat $args (list "-config-file=/tmp/zone.json" `-hcl=autopilot { redundancy_zone_tag = "zone" }`) }}
+{{- end }}
+{{- with .Values.ui.origins }}
+{{- $args = append $args (printf "-hcl=http_config { allowed_origins = %s }" (toJson .)) }}
+{{- end }}
+{{- if not .Values.ui.requireClientCertificate }}
+{{- $args = append $args "-hcl=tls { https { verify_incoming = false } }" }}
+{{- end }}
+{{- $_ := set $agent "args" $args -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,6 +37,8 @@ spec:
     - {name: gossip-tcp, port: 8301}
     - {name: gossip-udp, port: 8301, protocol: UDP}
     - {name: https, port: 8501}
+{{- /* A single server cannot be evicted without an outage, so a budget would block each drain of its node. */}}
+{{- if gt (int $values.replicas) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -25,6 +49,7 @@ spec:
   selector:
     matchLabels:
       {{- include "discovery.selector" $agent | nindent 6 }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -40,24 +65,40 @@ spec:
     matchLabels:
       {{- include "discovery.selector" $agent | nindent 6 }}
   volumeClaimTemplates:
+    {{- $claims := dict "data" $values.storage }}
+    {{- if $backups.storage.enabled }}
+    {{- $_ := set $claims "backups" $backups.storage }}
+    {{- end }}
+    {{- range $name, $storage := $claims }}
     - metadata:
-        name: data
+        name: {{ $name }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with $values.storage.className }}
+        {{- with $storage.className }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ quote $values.storage.size }}}
+          requests: {storage: {{ quote $storage.size }}}
+    {{- end }}
   template:
     {{- $apart := dict "topologyKey" "kubernetes.io/hostname" }}
     {{- $_ := set $apart "labelSelector" (dict "matchLabels" (include "discovery.selector" $agent | fromYaml)) }}
     {{- $_ := set $agent "antiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $apart)) }}
     {{- include "discovery.pod" $agent | nindent 4 }}
+        {{- with $backups.existingClaim }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
+      {{- if $values.zones.redundancy }}
+        - {{ include "discovery.zoneVolume" $agent | fromYaml | toJson }}
+      initContainers:
+        - {{ include "discovery.zoneContainer" $agent | fromYaml | toJson }}
+      {{- end }}
+      serviceAccountName: {{ $values.zones.redundancy | ternary (printf "%s-server" .Release.Name) "default" }}
       topologySpreadConstraints:
         - topologyKey: {{ quote $values.zones.label }}
           maxSkew: 1
-          whenUnsatisfiable: {{ $values.zones.required | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          whenUnsatisfiable: {{ or $values.zones.required $values.zones.redundancy | ternary "DoNotSchedule" "ScheduleAnyway" }}
           labelSelector:
             matchLabels:
               {{- include "discovery.selector" $agent | nindent 14 }}
