@@ -42,6 +42,9 @@ class SimulatedContainer(Agent):
             programs.mkdir()
             for program in ("consul", "discovery"):
                 (programs / program).symlink_to(PROGRAM)
+            (programs / "docker-entrypoint.sh").write_bytes((PACKAGING / "docker-entrypoint.sh").read_bytes())
+            (programs / "docker-entrypoint.sh").chmod(0o755)
+        self.entry_point = ["docker-entrypoint.sh"]
         setup = [f"hostname {name}", f"mount -t tmpfs tmpfs {changes}"]
         for number, target in enumerate(("/etc", "/var/lib")):
             upper, work = changes / f"upper{number}", changes / f"work{number}"
@@ -60,7 +63,7 @@ class SimulatedContainer(Agent):
         self.prefix += ["env", *(f"{key}={value}" for key, value in variables.items())]
 
     def command(self) -> list[str]:
-        return ["sh", str(PACKAGING / "docker-entrypoint.sh"), *self.flags]
+        return [*self.entry_point, *self.flags]
 
     def execute(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a command in the container."""

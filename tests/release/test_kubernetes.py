@@ -19,8 +19,10 @@ from tests.transport.peers import find, needs
 
 from .debian_root import run
 from .simulated_containers import PACKAGING, WAIT_SECONDS, SimulatedContainer, check_cluster, read_token, started
+from .simulated_jobs import running_hooks
 
 pytestmark = [needs("helm"), needs("kubectl"), needs("kube-apiserver"), needs("openssl"), needs_namespaces]
+pytestmark += [needs("curl"), needs("jq")]
 
 CHART = PACKAGING / "helm/discovery"
 HELM, KUBECTL = str(find("helm")), str(find("kubectl"))
@@ -65,8 +67,8 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
         cd
         kubectl create namespace other
         kubectl label namespace other pod-security.kubernetes.io/warn=restricted
-        helm install second {CHART} --namespace other --values other.json
-        helm install third {CHART} --namespace other 2>warnings.txt
+        helm install second {CHART} --namespace other --values other.json --no-hooks
+        helm install third {CHART} --namespace other --no-hooks 2>warnings.txt
         for name in discovery other; do
             kubectl -n $name get secrets,services,statefulsets,daemonsets,poddisruptionbudgets -o json >$name.json
         done
@@ -75,7 +77,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
         assert etcd.process is not None
         server = Server(etcd.address, etcd.process)
         server.wait_until_ready()
-        with api.running([server]):
+        with api.running([server]), running_hooks(api, folder):
             # CI installs a fixed version of kubectl next to Helm, and the machine may have another one.
             run_commands(f"PATH={Path(HELM).parent}:$PATH:{Path(KUBECTL).parent}\n{commands}", folder)
     objects, other_objects = (
@@ -128,7 +130,10 @@ def test_servers_meet_the_restricted_security_standard(installation: Installatio
 
 
 def test_secrets_lack_the_key_of_the_authority(installation: Installation) -> None:
-    secrets = [item for name, item in installation.objects.items() if name.startswith("Secret/discovery-")]
+    objects = installation.objects
+    secrets = [item for name, item in objects.items() if name.startswith("Secret/discovery-") and "authority" not in name]
+    for workload in ("StatefulSet/discovery-server", "DaemonSet/discovery-client"):
+        assert "discovery-authority" not in json.dumps(objects[workload]["spec"])
     contents = {base64.b64decode(value) for secret in secrets for value in secret["data"].values()}
     assert (installation.folder / "consul-agent-ca.pem").read_bytes() in contents
     assert (installation.folder / "consul-agent-ca-key.pem").read_bytes() not in contents
@@ -162,15 +167,21 @@ def create_pod(objects: dict[str, Any], workload: str, name: str, folder: Path, 
         "metadata.name" if workload.startswith("StatefulSet/") else "spec.nodeName": name,
         "status.podIP": hosts.addresses[host],
     }
-    variables = {
-        item["name"]: item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]] for item in container["env"]
-    }
+
+    def read_source(source: Any) -> str:
+        if secret := source.get("secretKeyRef"):
+            return base64.b64decode(objects[f"Secret/{secret['name']}"]["data"][secret["key"]]).decode()
+        return fields[source["fieldRef"]["fieldPath"]]
+
+    variables = {item["name"]: item.get("value") or read_source(item["valueFrom"]) for item in container["env"]}
     for volume in pod["volumes"]:
         if "projected" in volume and not (folder / name / volume["name"]).exists():
             project_secrets(volume["projected"], objects, folder / name / volume["name"])
     # The files of the tests are in /tmp.
     mounts = {mount["mountPath"]: folder / name / mount["name"] for mount in container["volumeMounts"] if mount["name"] != "tmp"}
-    return SimulatedContainer(folder, name, hosts, host, expand_arguments(container, variables), variables, mounts)
+    created = SimulatedContainer(folder, name, hosts, host, expand_arguments(container, variables), variables, mounts)
+    created.entry_point = expand_arguments({"args": container["command"]}, variables)
+    return created
 
 
 def test_pods_form_a_protected_cluster_and_survive_new_addresses(installation: Installation, tmp_path: Path) -> None:

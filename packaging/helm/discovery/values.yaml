@@ -11,6 +11,16 @@ image:
 # Further labels of all objects and pods.
 commonLabels: {}
 
+# A Job creates the secrets before the first installation, unless they exist or servers.secret or clients.secret is set.
+secrets:
+  # Name of the datacenter. It is part of the certificates, and cannot be changed later.
+  datacenter: dc1
+  # Whether a weekly Job renews the certificates in these secrets.
+  renew: true
+  # Resources of the Jobs.
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
 servers:
   # 3 tolerate one failure, and 5 tolerate two. 1 is for a laptop, and 6 for redundancy zones.
   replicas: 3

@@ -71,6 +71,7 @@ spec:
     - name: agent
       image: {{ include "discovery.image" . }}
       imagePullPolicy: {{ $image.pullPolicy }}
+      command: [sh, -c, {{ include "discovery.script" (dict "top" .top "file" "start.sh") }}, start.sh]
       args:
         - agent
         - -node=$(NODE_NAME)
@@ -96,12 +97,15 @@ spec:
       env:
         - {name: CONSUL_CONFIG_DIR, value: /etc/discovery}
         - {name: CONSUL_DATA_DIR, value: /var/lib/discovery}
+        - {name: ROLE, value: {{ .role }}}
+        - name: INSTALLATION
+          valueFrom: {secretKeyRef: {name: {{ $release }}-installation, key: id}}
         - name: NODE_NAME
           valueFrom: {fieldRef: {fieldPath: {{ eq .role "server" | ternary "metadata.name" "spec.nodeName" }}}}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         {{- range $values.extraEnv }}
-        {{- if has .name (list "CONSUL_CONFIG_DIR" "CONSUL_DATA_DIR" "NODE_NAME" "POD_IP") }}
+        {{- if has .name (list "CONSUL_CONFIG_DIR" "CONSUL_DATA_DIR" "ROLE" "INSTALLATION" "NODE_NAME" "POD_IP") }}
         {{- fail (printf "The chart sets the variable %s itself. Remove it from extraEnv." .name) }}
         {{- end }}
         - {{ toJson . }}

@@ -1,0 +1,27 @@
+# Creates the policy and the token of the catalog sync. The servers create tokens from their settings only in a new cluster.
+set -euo pipefail
+umask 077
+cd "$(mktemp -d)"
+files=/etc/discovery
+sed -n 's/^ *initial_management *= *"\([^"]*\)".*/X-Consul-Token: \1/p' $files/server/*.hcl >management
+echo "X-Consul-Token: $(<$files/sync/token)" >sync
+[[ -s management ]] || { echo "The secret of the servers lacks acl.tokens.initial_management. Add it." >&2 && exit 1; }
+
+# Arguments: the file with the token, the path, and options of curl.
+request() {
+    curl --silent --show-error --fail --noproxy '*' --max-time 30 --header "@$1" "${@:3}" \
+        --cacert $files/tls/ca.pem --cert $files/tls/agent.pem --key $files/tls/agent-key.pem "https://$SERVERS:8501/v1/acl/$2"
+}
+
+until request management policies --output policies; do
+    echo "Waiting for a leader that accepts the management token in the secret of the servers."
+    sleep 3
+done
+id=$(jq -r '.[] | select(.Name == "kubernetes-sync") | "/" + .ID' policies)
+jq -n '{Name: "kubernetes-sync", Description: "Catalog sync of the Helm chart", Rules: env.RULES}' >body
+request management "policy$id" --request PUT --data-binary @body --output /dev/null
+if ! request sync token/self --output /dev/null 2>/dev/null; then
+    jq -R '{SecretID: ., Description: "Catalog sync of the Helm chart", Policies: [{Name: "kubernetes-sync"}]}' $files/sync/token >body
+    request management token --request PUT --data-binary @body --output /dev/null
+fi
+echo "The token of the catalog sync exists."
