@@ -8,10 +8,11 @@ from xdist.scheduler import LoadFileScheduling
 
 _BROWSER_TESTS: Final = "tests/features/ui/"
 _FLEET_TESTS: Final = "tests/health_model/test_fleets.py"
+_RELEASE_TESTS: Final = "tests/release/"
 _FIRST: Final = (
+    _RELEASE_TESTS,
     _BROWSER_TESTS,
     _FLEET_TESTS,
-    "tests/release/test_release.py",
     "tests/docs/",
     "tests/features/etcd/kubernetes/",
     "tests/features/etcd/clients/",
@@ -30,6 +31,9 @@ class _Scheduling(LoadFileScheduling):
         # Each of these takes up to minutes, and they share nothing.
         if nodeid.startswith(_FLEET_TESTS):
             return nodeid
+        # These share one build and one Kubernetes.
+        if nodeid.startswith(_RELEASE_TESTS):
+            return _RELEASE_TESTS
         # Each process that gets one of these files starts a browser, and agents with the example data.
         return _BROWSER_TESTS if nodeid.startswith(_BROWSER_TESTS) else super()._split_scope(nodeid)
 

@@ -12,7 +12,6 @@ import sys
 import tarfile
 import zipfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -27,52 +26,17 @@ from tests.features.cloud_join.test_kubernetes import write_kubeconfig
 from tests.features.mesh.xds.proxies import subscribe
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.features.sql.agents import SqlAgent
-from tests.namespaces import package_registries
 
+from .builds import PROJECT, require, run_pip
 from .containers import Container, Image, build_image
-from .debian_root import DebianRoot, bootstrap, find_mirror, run
+from .debian_root import DebianRoot, run
 
-PROJECT = Path(__file__).parents[2]
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
 WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
 LIBRARY = f"discovery_agent_client-{__version__}-py3-none-any.whl"
 SOURCE = f"discovery_agent-{__version__}.tar.gz"
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-
-
-def require(*programs: str) -> None:
-    for program in programs:
-        if not shutil.which(program):
-            pytest.skip(f"{program} is not installed")
-
-
-def run_pip(build: Path, *arguments: str | Path) -> None:
-    run(sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={build}/venv/bin/python", *arguments)
-
-
-def prepare_targets(build: Path, suite: str, mirror: str) -> None:
-    """Create a Debian system in `root`, and a Python environment with the libraries of the agent in `venv`."""
-    bootstrap(build / "root", suite, mirror)
-    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
-    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements/agent.lock")
-
-
-@pytest.fixture(scope="module")
-def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Yield a folder with the release in `dist`, and the results of `prepare_targets`."""
-    require("mmdebstrap", "objdump", "unshare")
-    if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
-        pytest.skip("mmdebstrap needs root and mount namespaces")
-    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
-    mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
-    folder = tmp_path_factory.mktemp("release")
-    with package_registries(), ThreadPoolExecutor() as threads:
-        targets = threads.submit(prepare_targets, folder, suite, mirror)
-        run("env", f"PYTHON={sys.executable}", PROJECT / "scripts/release", folder / "dist")
-        targets.result()
-    yield folder
-    shutil.rmtree(folder)
 
 
 @pytest.fixture

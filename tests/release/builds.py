@@ -1,0 +1,47 @@
+"""The build of a release, and the systems that it is installed in."""
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.namespaces import package_registries
+
+from .debian_root import bootstrap, find_mirror, run
+
+PROJECT = Path(__file__).parents[2]
+
+
+def require(*programs: str) -> None:
+    for program in programs:
+        if not shutil.which(program):
+            pytest.skip(f"{program} is not installed")
+
+
+def run_pip(build: Path, *arguments: str | Path) -> None:
+    run(sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={build}/venv/bin/python", *arguments)
+
+
+def prepare_targets(build: Path, suite: str, mirror: str) -> None:
+    """Create a Debian system in `root`, and a Python environment with the libraries of the agent in `venv`."""
+    bootstrap(build / "root", suite, mirror)
+    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
+    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements/agent.lock")
+
+
+def build_release(folder: Path) -> None:
+    """Put the release into `dist`, next to the results of `prepare_targets`."""
+    require("mmdebstrap", "objdump", "unshare")
+    if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
+        pytest.skip("mmdebstrap needs root and mount namespaces")
+    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
+    mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
+    with package_registries(), ThreadPoolExecutor() as threads:
+        targets = threads.submit(prepare_targets, folder, suite, mirror)
+        run("env", f"PYTHON={sys.executable}", PROJECT / "scripts/release", folder / "dist")
+        targets.result()

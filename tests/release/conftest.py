@@ -1,0 +1,44 @@
+"""One build, one image and one Kubernetes for all long tests of this folder."""
+
+import shutil
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from . import enclosure, kubelets
+from .builds import build_release, require
+from .images import build_image, build_pause_image
+from .kubelets import Kubernetes, Namespace
+
+
+@pytest.fixture(scope="package")
+def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Yield a folder with the results of `build_release`."""
+    folder = tmp_path_factory.mktemp("release")
+    build_release(folder)
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="package")
+def image(build: Path) -> Path:
+    """Return the archive of the container image."""
+    require("buildah")
+    return build_image(build / "root", build / "dist", build, f"{kubelets.REPOSITORY}:{kubelets.TAG}")
+
+
+@pytest.fixture(scope="package")
+def kubernetes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    enclosure.require(*kubelets.PROGRAMS)
+    # The build takes minutes, so it follows the check of the programs.
+    image: Path = request.getfixturevalue("image")
+    with kubelets.run_kubernetes(tmp_path_factory.mktemp("kubernetes"), [image, build_pause_image(image.parent)]) as started:
+        yield started
+
+
+@pytest.fixture
+def namespace(kubernetes: Kubernetes) -> Iterator[Namespace]:
+    with kubernetes.namespace(f"test-{uuid.uuid4().hex[:8]}") as created:
+        yield created
