@@ -95,3 +95,13 @@ def test_server_refuses_other_secrets_and_changes_nothing(tmp_path: Path, first:
     assert (done.returncode, done.stdout, pod.read_files()) == (1, "", files)
     assert "restore the secrets of that cluster" in done.stderr
     assert pod.start(KEY, second) == pod.volume
+
+
+@pytest.mark.parametrize("installation", ["kept", "upgraded"])
+def test_client_finds_its_last_folder_if_the_secrets_were_restored_without_the_id(tmp_path: Path, installation: str) -> None:
+    pod = Pod(tmp_path, "client")
+    write_keyring(pod.volume, KEY)
+    folders = [pod.start(KEY, "c"), pod.start(KEY, "a"), pod.start(OTHER_KEY, "b")]
+    for time, folder in enumerate(folders):
+        os.utime(folder / "key-hashes", (time, time))
+    assert pod.start(KEY, installation) == folders[1]

@@ -1,4 +1,5 @@
-# The settings of the agents, their certificates and their tokens come from "discovery init". See docs/kubernetes.md.
+# The settings of the agents, their certificates and their tokens come from a Job that runs "discovery init".
+# See docs/kubernetes.md.
 
 image:
   repository: discovery

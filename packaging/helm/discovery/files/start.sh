@@ -25,12 +25,15 @@ if [ "$ROLE" = server ]; then
 else
     # The folders of other clusters stay, because their secrets may have been replaced by mistake.
     CONSUL_DATA_DIR=$root/$INSTALLATION-$hash
-    for folder in "$root/$INSTALLATION"-*; do
-        if fits "$folder"; then CONSUL_DATA_DIR=$folder; fi
+    prefix=$INSTALLATION-
+    # These two mean that the servers have data, but that the ID of their installation is unknown.
+    if [ "$INSTALLATION" = upgraded ] || [ "$INSTALLATION" = kept ]; then
+        prefix=
+        if [ -e "$root/serf" ] && { fits "$root" || is_upgraded; }; then CONSUL_DATA_DIR=$root; fi
+    fi
+    for file in $(ls -tr "$root/$prefix"*/key-hashes 2>/dev/null); do
+        if fits "${file%/*}"; then CONSUL_DATA_DIR=${file%/*}; fi
     done
-    case $INSTALLATION in
-    upgraded | kept) if [ -e "$root/serf" ] && { fits "$root" || is_upgraded; }; then CONSUL_DATA_DIR=$root; fi ;;
-    esac
     [ -d "$CONSUL_DATA_DIR" ] || mkdir -m 700 "$CONSUL_DATA_DIR"
 fi
 # The agent reports a full disk itself.
