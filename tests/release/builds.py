@@ -15,6 +15,8 @@ from tests.namespaces import package_registries
 from .debian_root import bootstrap, find_mirror, run
 
 PROJECT = Path(__file__).parents[2]
+PACKAGING = PROJECT / "packaging"
+PROGRAM = Path(sys.executable).with_name("discovery")
 
 
 def require(*programs: str) -> None:

@@ -1,4 +1,4 @@
-"""One build, one image and one Kubernetes for all long tests of this folder."""
+"""One build, one image, one Podman and one Kubernetes for all long tests of this folder."""
 
 import shutil
 import uuid
@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from . import enclosure, kubelets
+from . import containers, enclosure, kubelets
 from .builds import build_release, require
+from .containers import Podman
 from .images import build_image, build_pause_image
 from .kubelets import Kubernetes, Namespace
 
@@ -30,9 +31,16 @@ def image(build: Path) -> Path:
 
 
 @pytest.fixture(scope="package")
+def podman(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
+    enclosure.require(*containers.PROGRAMS)
+    # The build takes minutes, so it follows the check of the programs.
+    with containers.run_podman(tmp_path_factory.mktemp("podman"), request.getfixturevalue("image")) as started:
+        yield started
+
+
+@pytest.fixture(scope="package")
 def kubernetes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
     enclosure.require(*kubelets.PROGRAMS)
-    # The build takes minutes, so it follows the check of the programs.
     image: Path = request.getfixturevalue("image")
     with kubelets.run_kubernetes(tmp_path_factory.mktemp("kubernetes"), [image, build_pause_image(image.parent)]) as started:
         yield started

@@ -15,15 +15,16 @@ from typing import Any, TypeVar
 
 from tests.cluster.agents import until
 
+from .builds import PACKAGING
 from .enclosure import SCRIPTS, Enclosure, run_enclosure
 
 T = TypeVar("T")
 
 PROGRAMS = (
     *("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns", "kubectl", "helm", "openssl"),
-    *("kubelet", "kube-proxy", "containerd", "crun", "iptables"),
+    *("kubelet", "kube-proxy", "containerd", "crun", "iptables", "/usr/lib/cni/bridge", "dig"),
 )
-CHART = Path(__file__).parents[2] / "packaging/helm/discovery"
+CHART = PACKAGING / "helm/discovery"
 NODES = ("node1", "node2", "node3")
 REPOSITORY, TAG = "your-registry.example/discovery", "your-version"
 """Name of the image on all nodes. It is the example of docs/kubernetes.md, so that the commands there run unchanged."""

@@ -12,7 +12,8 @@ from typing import Any
 
 from tests.features.etcd.clients.api_server import ApiServer
 
-from .simulated_containers import PROGRAM, WAIT_SECONDS
+from .builds import PROGRAM
+from .kubelets import WAIT_SECONDS
 
 _MOUNT_ACCOUNT = """
 mount -t tmpfs tmpfs /var/run

@@ -20,7 +20,7 @@ from tests.features.etcd.clients.servers import Server
 from tests.features.etcd.helpers import etcd_flag
 from tests.transport.peers import find, needs
 
-from .simulated_containers import PACKAGING, PROGRAM
+from .builds import PACKAGING, PROGRAM
 from .simulated_jobs import run_job, running_hooks
 
 pytestmark = [pytest.mark.long, needs_namespaces, *map(needs, ("helm", "kube-apiserver", "openssl", "curl", "jq"))]

@@ -10,7 +10,7 @@ import pytest
 from discovery.cli.recommended import format_secrets
 from discovery.config.warnings import LAN_KEYRING
 
-from .simulated_containers import PACKAGING
+from .builds import PACKAGING
 
 KEY, OTHER_KEY, ROTATED_KEY = (f"{letter * 40}+/A=" for letter in "abc")
 

@@ -12,7 +12,7 @@ from discovery import __version__
 from discovery.cli.recommended import read_monitoring_files
 from tests.transport.peers import find, needs
 
-from .simulated_containers import PACKAGING
+from .builds import PACKAGING
 
 CHART = PACKAGING / "helm/discovery"
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}

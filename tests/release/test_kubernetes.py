@@ -1,4 +1,4 @@
-"""The Helm chart: installed into a real API server with the commands of its page, and run by processes instead of pods."""
+"""The Helm chart: installed into a real API server without kubelets, with the commands of its page."""
 
 import base64
 import json
@@ -9,16 +9,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.cluster.agents import run_agent, until
-from tests.cluster.network import Network, network
+from tests.cluster.agents import run_agent
 from tests.docs.pages import DOCS, needs_namespaces, read_commands, run_commands
 from tests.features.etcd.clients.api_server import ApiServer
 from tests.features.etcd.clients.servers import Server
 from tests.features.etcd.helpers import etcd_flag
 from tests.transport.peers import find, needs
 
+from .builds import PACKAGING
 from .debian_root import run
-from .simulated_containers import PACKAGING, WAIT_SECONDS, SimulatedContainer, check_cluster, read_token, started
 from .simulated_jobs import running_hooks
 
 pytestmark = [needs("helm"), needs("kubectl"), needs("kube-apiserver"), needs("openssl"), needs_namespaces]
@@ -144,68 +143,3 @@ def expand_arguments(container: Any, variables: dict[str, str]) -> list[str]:
     return [
         re.sub(r"\$\$|\$\((\w+)\)", lambda match: variables[match[1]] if match[1] else "$", word) for word in container["args"]
     ]
-
-
-def project_secrets(volume: Any, objects: dict[str, Any], folder: Path) -> None:
-    """Write a projected volume as the kubelet does: each entry is a link into the folder `..data`."""
-    for source in volume["sources"]:
-        data = objects[f"Secret/{source['secret']['name']}"]["data"]
-        for item in source["secret"].get("items") or [{"key": key, "path": key} for key in data]:
-            path = folder / "..data" / item["path"]
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(base64.b64decode(data[item["key"]]))
-            path.chmod(volume["defaultMode"])
-    for path in (folder / "..data").iterdir():
-        (folder / path.name).symlink_to(path.relative_to(folder))
-
-
-def create_pod(objects: dict[str, Any], workload: str, name: str, folder: Path, hosts: Network, host: int) -> SimulatedContainer:
-    """Return the pod of a workload. `name` is that of a server's pod, or of a client agent's node."""
-    pod = objects[workload]["spec"]["template"]["spec"]
-    (container,) = pod["containers"]
-    fields = {
-        "metadata.name" if workload.startswith("StatefulSet/") else "spec.nodeName": name,
-        "status.podIP": hosts.addresses[host],
-    }
-
-    def read_source(source: Any) -> str:
-        if secret := source.get("secretKeyRef"):
-            return base64.b64decode(objects[f"Secret/{secret['name']}"]["data"][secret["key"]]).decode()
-        return fields[source["fieldRef"]["fieldPath"]]
-
-    variables = {item["name"]: item.get("value") or read_source(item["valueFrom"]) for item in container["env"]}
-    for volume in pod["volumes"]:
-        if "projected" in volume and not (folder / name / volume["name"]).exists():
-            project_secrets(volume["projected"], objects, folder / name / volume["name"])
-    # The files of the tests are in /tmp.
-    mounts = {mount["mountPath"]: folder / name / mount["name"] for mount in container["volumeMounts"] if mount["name"] != "tmp"}
-    created = SimulatedContainer(folder, name, hosts, host, expand_arguments(container, variables), variables, mounts)
-    created.entry_point = expand_arguments({"args": container["command"]}, variables)
-    return created
-
-
-def test_pods_form_a_protected_cluster_and_survive_new_addresses(installation: Installation, tmp_path: Path) -> None:
-    objects, token = installation.objects, read_token(installation.folder)
-    workload = objects["StatefulSet/discovery-server"]["spec"]
-    probe = workload["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
-
-    def create_pods(hosts: Network, first_host: int) -> list[SimulatedContainer]:
-        servers = [
-            create_pod(
-                objects, "StatefulSet/discovery-server", f"discovery-server-{number}", tmp_path, hosts, first_host + number
-            )
-            for number in range(workload["replicas"])
-        ]
-        (tmp_path / "hosts").write_text("".join(f"{server.address} {workload['serviceName']}\n" for server in servers))
-        return [create_pod(objects, "DaemonSet/discovery-client", "node", tmp_path, hosts, first_host + 3), *servers]
-
-    with network(8) as hosts:
-        client, *servers = pods = create_pods(hosts, 0)
-        with started(pods):
-            check_cluster(client, servers, token)
-            until(lambda: client.call(token, "PUT", "/v1/kv/greeting", "hello"), "a write", WAIT_SECONDS)
-            until(lambda: servers[0].execute(*probe).returncode == 0, "a server to be ready", WAIT_SECONDS)
-        client, *servers = pods = create_pods(hosts, 4)
-        with started(pods):
-            check_cluster(client, servers, token)
-            until(lambda: client.call(token, "GET", "/v1/kv/greeting?raw") == "hello", "the earlier value", WAIT_SECONDS)

@@ -1,12 +1,9 @@
 """The files of `scripts/release`, installed as docs/install.md describes. All tests share one build and one Debian system."""
 
 import asyncio
-import json
-import os
 import platform
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tarfile
@@ -28,7 +25,6 @@ from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.features.sql.agents import SqlAgent
 
 from .builds import PROJECT, require, run_pip
-from .containers import Container, Image, build_image
 from .debian_root import DebianRoot, run
 
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
@@ -175,101 +171,6 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit.write_text((PROJECT / "packaging/discovery.service").read_text().replace("/usr/bin/discovery", sys.executable))
     done = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=True)
     assert unit.name not in done.stderr
-
-
-@pytest.fixture(scope="module")
-def image(build: Path) -> Image:
-    require("buildah")
-    return build_image(build / "root", build / "dist", build)
-
-
-@pytest.fixture
-def container(image: Image, tmp_path: Path) -> Iterator[Container]:
-    container = Container(image, tmp_path)
-    yield container
-    container.remove()
-
-
-def test_container_has_the_folders_and_variables_of_consuls_image(container: Container) -> None:
-    data, config = container.mount("/consul/data"), container.mount("/consul/config", "ro")
-    (config / "web.hcl").write_text('service { name = "web" port = 80 }')
-    settings = {"datacenter": "east", "ports": {"dns": 53}, "acl": {"enabled": True}, "performance": {"raft_multiplier": 1}}
-    container.environment |= {"CONSUL_LOCAL_CONFIG": json.dumps(settings), "CONSUL_ALLOW_PRIVILEGED_PORTS": ""}
-    container.environment |= {"CONSUL_BIND_INTERFACE": "eth0", "CONSUL_CLIENT_INTERFACE": "lo"}
-    container.start("agent", "-server", "-bootstrap-expect=1", "-config-dir=/consul/config")
-    container.wait_until_healthy()
-    assert re.search(r"192\.0\.2\.1:8301 .* east", container.execute("consul", "members"))
-    assert '"web"' in container.execute("curl", "--fail", "--silent", "localhost:8500/v1/agent/services")
-    assert "192.0.2.1" in container.execute("wget", "-qO-", "localhost:8500/v1/status/leader")
-    assert (data / "node-id").stat().st_uid == 100
-    (config / "web.hcl").write_text('service { name = "api" port = 80 }')
-    container.signal(signal.SIGHUP)
-    until(lambda: "api" in container.execute("consul", "catalog", "services"), "the reload", 60)
-    container.signal(signal.SIGINT)
-    container.wait()
-
-
-def test_container_runs_a_development_server_by_default(container: Container) -> None:
-    assert container.run(*container.image.health_check).returncode == 1
-    container.environment |= {"CONSUL_LOCAL_CONFIG": '{"node_name": "from-variable"}'}
-    container.start()
-    container.wait_until_healthy()
-    assert "from-variable" in container.execute("consul", "members", "-http-addr=192.0.2.1:8500")
-
-
-def test_container_is_healthy_without_a_listener_on_the_loopback_address(container: Container) -> None:
-    container.environment |= {"CONSUL_CLIENT_INTERFACE": "eth0"}
-    container.start("agent", "-dev")
-    container.wait_until_healthy()
-
-
-def test_container_runs_with_the_user_and_folders_of_the_kubernetes_manifests(container: Container) -> None:
-    settings = 'server = true bootstrap = true acl { enabled = true default_policy = "deny" } performance { raft_multiplier = 1 }'
-    (container.mount("/etc/discovery", "ro") / "agent.hcl").write_text(settings)
-    data = container.mount("/var/lib/discovery")
-    os.chown(data, 8500, 8500)
-    container.user = "8500:8500"
-    container.start("agent", "-config-dir=/etc/discovery", "-data-dir=/var/lib/discovery")
-    container.wait_until_healthy()
-    assert (data / "node-id").stat().st_uid == 8500
-
-
-@pytest.mark.parametrize(
-    ("command", "environment", "status", "output"),
-    [
-        (["consul", "version"], {}, 0, __version__),
-        (["--version"], {}, 0, __version__),
-        (["join", "-help"], {}, 0, "Usage: consul join"),
-        (["sh", "-c", "id -u; cat /consul/config/local.json; exit 3"], {"CONSUL_LOCAL_CONFIG": "{ }"}, 3, "0\n{ }"),
-        (["agent"], {"CONSUL_BIND_INTERFACE": "eth9"}, 1, 'CONSUL_BIND_INTERFACE is "eth9"'),
-        (["-server", "-bootstrap-expect=-1"], {}, 1, "bootstrap_expect"),
-    ],
-)
-def test_container_runs_each_form_of_command(
-    container: Container, command: list[str], environment: dict[str, str], status: int, output: str
-) -> None:
-    container.environment |= environment
-    done = container.run(*command)
-    assert (done.returncode, output in done.stdout) == (status, True), done.stdout
-
-
-@pytest.mark.parametrize(
-    ("environment", "owner"),
-    [({}, (100, 1000)), ({"CONSUL_UID": "7", "CONSUL_GID": "8"}, (7, 8)), ({"CONSUL_DISABLE_PERM_MGMT": ""}, (0, 0))],
-)
-def test_container_selects_its_user(container: Container, environment: dict[str, str], owner: tuple[int, int]) -> None:
-    data = container.mount("/consul/data")
-    container.environment |= environment
-    done = container.run("sh", "-c", "cd /consul/data && docker-entrypoint.sh tls ca create")
-    assert done.returncode == 0, done.stdout
-    assert {(path.stat().st_uid, path.stat().st_gid) for path in (data, data / "consul-agent-ca.pem")} == {owner}
-
-
-def test_container_runs_etcd_as_root(container: Container) -> None:
-    data = container.mount("/consul/data")
-    (data / "etcd.yml").write_text("auto-tls: true")
-    (data / "etcd.yml").chmod(0o600)
-    assert "auto-tls is not supported" in container.run("etcd", "--config-file=/consul/data/etcd.yml").stdout
 
 
 def test_wheel_runs_in_a_new_environment(build: Path, dist: Path, tmp_path: Path) -> None:

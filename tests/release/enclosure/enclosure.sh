@@ -10,7 +10,7 @@ done
 for name in vm kernel fs; do
     mount --bind -o ro "/proc/sys/$name" "/proc/sys/$name"
 done
-for path in /run /var/lib /var/log /var/tmp /dev/shm; do
+for path in /run /var/cache /var/lib /var/log /var/tmp /dev/shm; do
     mount -t tmpfs tmpfs $path
 done
 # crun refuses a mix of both versions of cgroups.
