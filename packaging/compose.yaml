@@ -9,6 +9,8 @@ x-agent: &agent
   command: [agent]
   restart: unless-stopped
   stop_grace_period: 1m
+  # The image declares this folder as a volume. Without a mount, each new container would leave an unused one behind.
+  tmpfs: [/consul/data]
   environment:
     CONSUL_CONFIG_DIR: /etc/discovery
     CONSUL_DATA_DIR: /var/lib/discovery
