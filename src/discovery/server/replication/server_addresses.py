@@ -3,7 +3,8 @@
 Addresses from gossip take precedence over those of the Raft configuration: gossip knows new addresses after a restart, and
 servers that are not in the Raft log yet. Thus servers find each other even if all of them restart with new addresses.
 
-But gossip may be wrong or forged. While a server replies at its present address, a new one has to wait.
+But gossip may be wrong or forged. While a server replies at its present address, a new one has to wait, unless the Raft
+configuration has it too.
 """
 
 from collections.abc import Callable, Iterable
@@ -78,7 +79,9 @@ class ServerAddresses:
         """
         if server_id == self._own_id:
             return self._own_address
-        if self._announced and server_id in self._announced and not self._has_contact(server_id):
+        announced = self._announced.get(server_id)
+        # A leader that has moved sends its messages from the new address, so that the contact never ends.
+        if announced and (announced == self._configured.get(server_id) or not self._has_contact(server_id)):
             self._gossiped[server_id] = self._announced.pop(server_id)
         address = self._gossiped.get(server_id) or self._configured.get(server_id) or self._untrusted.get(server_id, _UNKNOWN)
         return _UNKNOWN if address == self._own_address else address
