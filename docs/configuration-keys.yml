@@ -63,6 +63,7 @@ Joining and leaving:
   skip_leave_on_interrupt: Whether the agent remains a member on Ctrl-C. Defaults to `true` only on servers.
   reconnect_timeout: Time after which a failed member is removed.
   reconnect_timeout_wan: Time after which a failed server is removed from the WAN pool.
+  advertise_reconnect_timeout: Time after which the other agents remove this client agent if it has failed. 0 means their `reconnect_timeout`.
 
 Gossip:
   encrypt: Gossip key from `discovery keygen`. A keyring in `data_dir` takes precedence.
@@ -116,6 +117,10 @@ Backups:
   backup.retain: Number of backups that remain. 0 means all.
   backup.args: Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`.
   backup.timeout: Time after which the command is killed.
+
+Pods:
+  pod.probe_port: Port on `bind_addr` that tells [Kubernetes](kubernetes.md#operate) with an HTTP status whether the agent is ready. It turns this block on.
+  pod.stop_timeout: Longest time for which a server continues after SIGTERM, because the quorum depends on it.
 
 History:
   history.retention: Time for which this agent's [history](history.md) covers the past, such as `"30d"`. 0 turns it off. A day with `-dev`.

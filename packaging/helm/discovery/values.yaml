@@ -37,8 +37,10 @@ servers:
     required: false
     # Whether one server of each zone votes, and the others stand by. Implies "required".
     redundancy: false
-  # Time that a replaced server gets to catch up before the next one stops.
-  minReadySeconds: 30
+  # true: a server waits until it has a node without another server. false: Kubernetes prefers such a node.
+  onePerNode: true
+  # Time for which a replaced server is ready before an upgrade replaces the next one.
+  minReadySeconds: 5
   storage:
     size: 10Gi
     # Default: the default class of the cluster.

@@ -246,6 +246,15 @@ class Backup(Section, frozen=True, kw_only=True):
     """Time after which the command is killed."""
 
 
+class Pod(Section, frozen=True, kw_only=True):
+    """Settings of an agent in a pod of Kubernetes. Consul does not have this block."""
+
+    probe_port: Annotated[int, Needs("pods")] = -1
+    """Port of the readiness probe on `bind_addr`. 0 or less: the agent does not run in a pod."""
+    stop_timeout: Seconds = 50.0
+    """Longest time for which a server continues after SIGTERM, because the quorum depends on it."""
+
+
 class History(Section, frozen=True, kw_only=True):
     """History of checks, registrations and keys that this agent records. Consul does not have this block."""
 
@@ -378,6 +387,8 @@ class Derived(msgspec.Struct, frozen=True, kw_only=True):
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0
     """0: Raft's default share of the election timeout."""
+    name_reclaim_time: Seconds = 0.0
+    """Time after the failure of a member from which one with another ID may have its name. 0: gossip's default."""
     advertise_server_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
     initial_members: dict[str, str] = {}
@@ -469,6 +480,8 @@ class Options(Section, frozen=True, kw_only=True):
     """Default: true on servers."""
     reconnect_timeout: Seconds = 72 * 3600.0
     reconnect_timeout_wan: Seconds = 72 * 3600.0
+    advertise_reconnect_timeout: Seconds = 0.0
+    """Replaces the `reconnect_timeout` of the other agents for this client agent. 0: it does not."""
 
     encrypt: Secret = ""
     """Gossip key of 16, 24 or 32 bytes in base64."""
@@ -534,6 +547,7 @@ class Options(Section, frozen=True, kw_only=True):
     audit: Audit = Audit()
     backup: Backup = Backup()
     history: History = History()
+    pod: Pod = Pod()
 
     acl: Acl = Acl()
     auto_encrypt: AutoEncrypt = AutoEncrypt()

@@ -82,7 +82,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         auto_config.intro_token telemetry.circonus_api_token ui_config.metrics_provider_options_json
     """,
     ValueType.DURATION: """
-        server_rejoin_age_max advertise_reconnect_timeout primary_gateways_interval
+        server_rejoin_age_max primary_gateways_interval
         performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
         raft_logstore.verification.interval federation_state_anti_entropy_sync_interval telemetry.certificate.cache_duration
         http_config.read_timeout http_config.read_header_timeout http_config.write_timeout http_config.idle_timeout

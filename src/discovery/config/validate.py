@@ -152,6 +152,8 @@ def _validate_modes(options: Options, settings: Settings, errors: ErrorCollector
         errors.add("'bootstrap_expect > 0' not allowed in dev mode", "bootstrap_expect")
     if expect > 1 and bootstrap:
         errors.add("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive", "bootstrap_expect")
+    if options.advertise_reconnect_timeout and options.server:
+        errors.add("advertise_reconnect_timeout can only be used on a client", "advertise_reconnect_timeout")
     if options.read_replica and not options.server:
         errors.add("'read_replica = true' requires 'server = true'", "read_replica")
     if options.read_replica and (options.bootstrap or options.dev_mode):

@@ -6,7 +6,9 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import uvloop
@@ -65,7 +67,6 @@ class _Process:
         self._sources = sources
         self._loaded = loaded
         self._logs = logs
-        self._shutting_down = False
         self._is_signalled = False
         """Whether a signal has requested the end of the process."""
         self._started = asyncio.Event()
@@ -130,15 +131,25 @@ class _Process:
 
     def _shut_down(self, name: str, graceful: bool) -> None:
         _log.info("Caught", extra=fields(signal=name))
-        self._is_signalled = True
-        if self._shutting_down or not graceful:
-            _log.info("Graceful shutdown disabled. Exiting")
-            # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
-            self._agent.finish(0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1)
-            return
-        self._shutting_down = True
-        _log.info("Gracefully shutting down agent...")
-        self._tasks.spawn(stop_agent_on_failure(self._leave))
+        is_first, self._is_signalled = not self._is_signalled, True
+        server = self._agent.server if self._started.is_set() else None
+        if is_first and graceful:
+            _log.info("Gracefully shutting down agent...")
+            self._tasks.spawn(stop_agent_on_failure(self._leave))
+        elif is_first and name == "terminated" and server is not None and server.before_terminate:
+            self._agent.tasks.spawn(stop_agent_on_failure(partial(self._exit_after, server.before_terminate)))
+        else:
+            self._exit()
+
+    def _exit(self) -> None:
+        _log.info("Graceful shutdown disabled. Exiting")
+        # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
+        self._agent.finish(0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1)
+
+    async def _exit_after(self, steps: Iterable[Callable[[], Awaitable[None]]]) -> None:
+        for step in steps:
+            await step()
+        self._exit()
 
     async def _leave(self) -> None:
         await self._started.wait()

@@ -30,6 +30,7 @@ from discovery.model.server_members import (
     CONNECT_CA_TAG,
     ENTRY_INTENTIONS_TAG,
     EXTERNAL_CHECKS_TAG,
+    RECONNECT_TIMEOUT_TAG,
     RELEASE_TAG,
 )
 from discovery.raft.core import Options as RaftOptions
@@ -87,6 +88,8 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
     }
     if options.enable_external_checks and not wan:
         tags[EXTERNAL_CHECKS_TAG] = "1"
+    if options.advertise_reconnect_timeout:
+        tags[RECONNECT_TIMEOUT_TAG] = str(Duration.from_seconds(options.advertise_reconnect_timeout))
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.derived.advertise_server_port or options.ports.server), CONNECT_CA_TAG: "1"}
@@ -109,7 +112,8 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
 
 
 def lan_timing(options: Options) -> Timing:
-    return LOCAL if options.dev_mode else replace(LAN, **msgspec.structs.asdict(options.gossip_lan))
+    timing = LOCAL if options.dev_mode else replace(LAN, **msgspec.structs.asdict(options.gossip_lan))
+    return replace(timing, dead_node_reclaim_time=options.derived.name_reclaim_time or timing.dead_node_reclaim_time)
 
 
 def wan_timing(options: Options) -> Timing:

@@ -22,7 +22,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.server_members import CLUSTER_TAG
+from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.server_members import CLUSTER_TAG, RECONNECT_TIMEOUT_TAG
 
 from . import serf_messages
 from .broadcasts import BroadcastQueue
@@ -760,14 +761,20 @@ class Serf:
 
     # --- Removing and reconnecting failed members ---
 
+    def _find_lifetime(self, member: _MemberState) -> float:
+        """Return the seconds for which a member is kept after it has failed or left."""
+        if member.status is not MemberStatus.FAILED:
+            return self._options.tombstone_timeout if member.status is MemberStatus.LEFT else math.inf
+        try:
+            advertised = Duration.parse(member.tags.get(RECONNECT_TIMEOUT_TAG, "0s")).seconds
+        except InvalidDuration:
+            advertised = 0.0
+        return advertised if advertised > 0 else self._options.reconnect_timeout
+
     def _reap(self, now: float) -> None:
         self._timers.call_at(now + _REAP_INTERVAL, self._reap)
-        lifetimes = {
-            MemberStatus.FAILED: self._options.reconnect_timeout,
-            MemberStatus.LEFT: self._options.tombstone_timeout,
-        }
         for member in list(self._members.values()):
-            if member.name != self._options.name and now - member.left_at > lifetimes.get(member.status, math.inf):
+            if member.name != self._options.name and now - member.left_at > self._find_lifetime(member):
                 self._erase(member)
         self._recent_intents = {
             name: intent for name, intent in self._recent_intents.items() if now - intent.received_at <= _INTENT_LIFETIME

@@ -27,6 +27,9 @@ CAPABILITIES_TAG: Final = "features"
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
 
+RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
+"""Gossip tag with the `advertise_reconnect_timeout` of a client agent."""
+
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
 

@@ -59,6 +59,7 @@ spec:
   {{- end }}
   automountServiceAccountToken: false
   enableServiceLinks: false
+  # A server uses up to 50 s of this (pod.stop_timeout) to wait until the cluster can lose it.
   terminationGracePeriodSeconds: 60
   securityContext:
     runAsNonRoot: true
@@ -78,9 +79,14 @@ spec:
         - -bind=$(POD_IP)
         - -retry-join={{ $release }}-server
         - -retry-interval=5s
+        - -hcl=pod { probe_port = 8510 }
         {{- if eq .role "server" }}
-        - -bootstrap-expect={{ $values.replicas }}
+        - -bootstrap-expect=$(SERVER_COUNT)
+        # The default is the first number of servers, which would keep the votes of those that scaling removes.
+        - -hcl=autopilot { min_quorum = 3 }
         {{- else }}
+        # A pod cannot tell its replacement from the removal of its node, so it never leaves.
+        - -hcl=advertise_reconnect_timeout = "3m"
         # Applications run in other pods.
         - -client=0.0.0.0
         {{- end }}
@@ -104,19 +110,24 @@ spec:
           valueFrom: {fieldRef: {fieldPath: {{ eq .role "server" | ternary "metadata.name" "spec.nodeName" }}}}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        {{- if eq .role "server" }}
+        # With the number in this template, scaling would also replace all pods.
+        - name: SERVER_COUNT
+          valueFrom: {configMapKeyRef: {name: {{ printf "%s-server-count" $release | quote }}, key: count}}
+        {{- end }}
         {{- range $values.extraEnv }}
-        {{- if has .name (list "CONSUL_CONFIG_DIR" "CONSUL_DATA_DIR" "ROLE" "INSTALLATION" "NODE_NAME" "POD_IP") }}
+        {{- if has .name (list "CONSUL_CONFIG_DIR" "CONSUL_DATA_DIR" "ROLE" "INSTALLATION" "NODE_NAME" "POD_IP" "SERVER_COUNT") }}
         {{- fail (printf "The chart sets the variable %s itself. Remove it from extraEnv." .name) }}
         {{- end }}
         - {{ toJson . }}
         {{- end }}
       envFrom: {{ toJson $values.extraEnvFrom }}
-      # This request needs a leader, but no token. There is no liveness probe, because restarts would prolong an outage.
+      # There is no liveness probe, because restarts would prolong an outage.
       readinessProbe:
-        exec:
-          command: [discovery, catalog, nodes, -service=consul]
-        periodSeconds: 15
-        timeoutSeconds: 15
+        httpGet: {port: 8510}
+        periodSeconds: 1
+        timeoutSeconds: 2
+        failureThreshold: 2
       resources: {{ toJson $values.resources }}
       securityContext:
         allowPrivilegeEscalation: false

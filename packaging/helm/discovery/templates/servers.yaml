@@ -7,6 +7,12 @@
 {{- if and (eq (int $values.replicas) 6) (not $values.zones.redundancy) }}
 {{- fail "Six voters tolerate no more failures than five. Set servers.replicas to 5 or 7, or set servers.zones.redundancy." }}
 {{- end }}
+{{- if eq (int $values.replicas) 1 }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-server" .Release.Name) }}
+{{- if gt (int (dig "spec" "replicas" 0 $installed)) 1 }}
+{{- fail "One server is no majority of the present voters. Keep at least 3, or restore a snapshot in a new installation." }}
+{{- end }}
+{{- end }}
 {{- $args := list }}
 {{- if or $backups.storage.enabled $backups.existingClaim }}
 {{- $_ := set $agent "mounts" (list (dict "name" "backups" "mountPath" "/var/lib/discovery-backups")) }}
@@ -51,6 +57,13 @@ spec:
       {{- include "discovery.selector" $agent | nindent 6 }}
 {{- end }}
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "discovery.metadata" (dict "top" . "role" "server" "name" (printf "%s-server-count" .Release.Name)) | nindent 2 }}
+data:
+  count: {{ quote $values.replicas }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -83,7 +96,11 @@ spec:
   template:
     {{- $apart := dict "topologyKey" "kubernetes.io/hostname" }}
     {{- $_ := set $apart "labelSelector" (dict "matchLabels" (include "discovery.selector" $agent | fromYaml)) }}
-    {{- $_ := set $agent "antiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $apart)) }}
+    {{- $terms := dict "requiredDuringSchedulingIgnoredDuringExecution" (list $apart) }}
+    {{- if not $values.onePerNode }}
+    {{- $terms = dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $apart)) }}
+    {{- end }}
+    {{- $_ := set $agent "antiAffinity" $terms }}
     {{- include "discovery.pod" $agent | nindent 4 }}
         {{- with $backups.existingClaim }}
         - name: backups

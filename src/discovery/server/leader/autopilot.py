@@ -88,6 +88,8 @@ class AutopilotHooks:
     may_promote: Callable[[ServerId], bool] = lambda server_id: True
     skips_stabilization: Callable[[ServerId], bool] = lambda server_id: False
     """Whether a server gets its vote as soon as it is healthy."""
+    awaits_members: Callable[[], float] = lambda: 0.0
+    """Seconds for which nodes that gossip does not know still stay in the catalog."""
 
 
 @dataclass

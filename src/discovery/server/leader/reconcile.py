@@ -83,7 +83,7 @@ class Reconciler:
     `members` returns the LAN pool. `has_contact` returns whether a server replies in Raft, and `address_of` the address at which
     it is reached, both by server id. `is_trusted` returns whether a server may move to the address of a member.
     `keeps_server` returns whether a server with this gossip status stays in the Raft configuration when it is gone.
-    `is_needed` returns whether another Raft group has no majority without a server.
+    `is_needed` returns whether another Raft group has no majority without a server. `awaits_members`: see `AutopilotHooks`.
     """
 
     def __init__(
@@ -102,7 +102,9 @@ class Reconciler:
         is_needed: Callable[[ServerId], bool],
         metrics: Metrics,
         log: logging.Logger,
+        awaits_members: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._awaits_members = awaits_members
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
         self._has_contact = has_contact
@@ -150,7 +152,8 @@ class Reconciler:
         nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
-        for node in [node for node in nodes if fold(node.node) not in names and node.id not in server_ids]:
+        join_seconds = self._awaits_members()
+        for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
             if self._serf_status(node.node) is not None:
                 await self._log_refusal(node.node, self._remove_unknown_node(node))
@@ -163,7 +166,7 @@ class Reconciler:
         ]
         wait_seconds = await self._fail_absent_nodes(absent)
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
-        return wait_seconds
+        return min(wait_seconds, join_seconds or math.inf)
 
     async def _remove_unknown_node(self, node: Node) -> None:
         """Deregister a node without a member, unless that would end a session before its TTL.

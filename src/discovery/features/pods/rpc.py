@@ -1,0 +1,119 @@
+"""Decisions of a server whether it is ready, and whether it may stop.
+
+Kubernetes ignores the disruption budget when it scales, updates or deletes pods. So a voter that is told to stop first marks
+itself as stopping, and then asks the others. It stops if those without that mark are a majority. Otherwise it removes its mark
+and tries again. Of two servers that try at once, at least one sees the mark of the other, whichever server leads.
+"""
+
+import asyncio
+from typing import Final
+
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import ServerId
+from discovery.model.requests import Request
+from discovery.model.server_members import find_servers
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import ServerContext, answer
+from discovery.telemetry import fields
+
+from .schema import POD_STATUS, PodStatus, Quorum
+
+_REPLY_SECONDS: Final = 1.0
+"""Time in which a working server replies. Autopilot's limit is shorter, and would make the pods of a busy node flap."""
+_RETRY_SECONDS: Final = (0.1, 0.6)
+"""Range of the random pause after which a server asks again whether it may stop."""
+_NO_LEADER: Final = "this server reaches no leader"
+
+
+class ServerPod:
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._id = server.replica.server_id
+        self._is_stopping = False
+
+    def get_status(self) -> PodStatus:
+        quorum = self._observe() if self._server.replica.leader_ready else None
+        return PodStatus(id=self._id, is_stopping=self._is_stopping, quorum=quorum)
+
+    def _observe(self) -> Quorum:
+        server = self._server
+        peers, has_zones = server.replica.configuration.servers, bool(server.autopilot.settings.redundancy_zone_tag)
+        standbys = [peer.id for peer in peers if not peer.voter]
+        if standbys and not has_zones:
+            replicas = {each.id for each in find_servers(server.members(), server.options.datacenter) if not each.voter}
+            standbys = [each for each in standbys if each in replicas]
+        return Quorum(
+            voters=tuple(peer.id for peer in peers if peer.voter),
+            standbys=tuple(standbys),
+            current=tuple(peer.id for peer in peers if peer.id == self._id or self._is_current(peer.id)),
+        )
+
+    def _is_current(self, server_id: ServerId) -> bool:
+        replica = self._server.replica
+        # The index is 0 until the server has replied to this leader, and while it is being rebuilt.
+        index, silent_seconds = replica.follower_state(server_id)
+        return (
+            index > 0
+            and silent_seconds <= _REPLY_SECONDS + replica.timings.heartbeat_interval
+            and replica.count_trailing_entries(server_id) <= self._server.autopilot.settings.max_trailing_logs
+        )
+
+    async def _ask(self, server_id: ServerId | None) -> PodStatus | None:
+        """Return the status of a server, or None if it does not reply."""
+        server = self._server
+        if server_id == self._id:
+            return self.get_status()
+        if server_id is None or not (address := server.address_of(server_id)):
+            return None
+        try:
+            async with asyncio.timeout(_REPLY_SECONDS + server.dialer.connect_seconds):
+                status = await server.leader_link.call(address, POD_STATUS, Request(datacenter=server.options.datacenter))
+        except (DiscoveryError, TimeoutError):
+            return None
+        # Another pod may have the address by now.
+        return status if status.id == server_id else None
+
+    async def _read_quorum(self) -> Quorum | None:
+        status = await self._ask(self._server.replica.leader_id)
+        return status.quorum if status else None
+
+    async def explain_unready(self) -> str:
+        """Return why this server is not ready, or an empty text."""
+        quorum = await self._read_quorum()
+        return quorum.explain_unready(self._id) if quorum else _NO_LEADER
+
+    async def wait_until_dispensable(self) -> None:
+        """Wait until the cluster keeps its quorum without this server, but at most for `pod.stop_timeout`."""
+        log, seconds, reason = self._server.log, self._server.agent_options.pod.stop_timeout, ""
+        try:
+            async with asyncio.timeout(seconds):
+                while need := await self._explain_need():
+                    self._is_stopping = False
+                    if need != reason:
+                        log.info("delaying the stop to keep the quorum", extra=fields(reason=need, timeout_seconds=seconds))
+                    reason = need
+                    await asyncio.sleep(self._server.rng.uniform(*_RETRY_SECONDS))
+        except TimeoutError:
+            log.warning("stopping after pod.stop_timeout, the cluster may have no leader until more servers run")
+        self._is_stopping = True
+
+    async def _explain_need(self) -> str:
+        """Return why this server must continue, or an empty text. It may be marked as stopping in both cases."""
+        voters = self._server.replica.configuration.voters()
+        if self._id not in voters or len(voters) == 1:
+            return ""
+        if (quorum := await self._read_quorum()) is None:
+            return _NO_LEADER
+        working = quorum.list_current_voters()
+        if self._id not in working:
+            return ""
+        self._is_stopping = True
+        replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in working))
+        staying = [reply.id for reply in replies if reply and not reply.is_stopping]
+        return "" if quorum.is_majority(staying) else "the other voters that work are no majority"
+
+
+def install(server: ServerContext) -> ServerPod:
+    pod = ServerPod(server)
+    server.add_endpoint(POD_STATUS, answer(pod.get_status), rule=SERVERS_ONLY, any_server=True)
+    return pod
