@@ -28,6 +28,7 @@ REPLICA_CANNOT_BOOTSTRAP = (
         ("bootstrap_expect = 1", "'bootstrap_expect > 0' requires 'server = true'"),
         ("bootstrap_expect = -1", "bootstrap_expect cannot be -1. Must be greater than or equal to zero"),
         ("read_replica = true", "'read_replica = true' requires 'server = true'"),
+        ('advertise_reconnect_timeout = "3m"\nserver = true', "advertise_reconnect_timeout can only be used on a client"),
         ("non_voting_server = true", "'read_replica = true' requires 'server = true'"),
         ("read_replica = true\nserver = true\nbootstrap = true", REPLICA_CANNOT_BOOTSTRAP),
         ("read_replica = true\nserver = true\nbootstrap_expect = 1", REPLICA_CANNOT_BOOTSTRAP),

@@ -206,3 +206,9 @@ def test_policies_allow_only_the_needed_connections(objects: dict[str, Any]) -> 
 def test_empty_lists_of_sources_open_nothing() -> None:
     objects = render({"networkPolicy": {"enabled": True, "applicationsFrom": []}})
     assert not any(list_open_ports(objects, role, source, {}) for role in ("server", "client") for source in ("shop", ""))
+
+
+def test_scaling_replaces_no_pod() -> None:
+    small, large = (render({"servers": {"replicas": replicas}}) for replicas in (3, 5))
+    name = next(name for name in small if name.startswith("StatefulSet/"))
+    assert small[name]["spec"]["template"] == large[name]["spec"]["template"]

@@ -69,7 +69,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
         helm install second {CHART} --namespace other --values other.json --no-hooks
         helm install third {CHART} --namespace other --no-hooks 2>warnings.txt
         for name in discovery other; do
-            kubectl -n $name get secrets,services,statefulsets,daemonsets,poddisruptionbudgets -o json >$name.json
+            kubectl -n $name get secrets,configmaps,services,statefulsets,daemonsets,poddisruptionbudgets -o json >$name.json
         done
     """
     with run_agent(folder, "etcd", "-dev", etcd_flag()) as etcd:
@@ -115,7 +115,8 @@ def test_values_reach_the_server_pods(installation: Installation) -> None:
     assert "DaemonSet/second-client" not in installation.other_objects
     servers = installation.other_objects["StatefulSet/second-server"]["spec"]
     pod = servers["template"]["spec"]
-    arguments = expand_arguments(pod["containers"][0], {"NODE_NAME": "a", "POD_IP": "b"})
+    count = installation.other_objects["ConfigMap/second-server-count"]["data"]["count"]
+    arguments = expand_arguments(pod["containers"][0], {"NODE_NAME": "a", "POD_IP": "b", "SERVER_COUNT": count})
     assert servers["replicas"] == 5
     assert {"-bootstrap-expect=5", '-hcl=node_meta {\n  price = "$(NODE_NAME)"\n}\n'} <= set(arguments)
     assert [source["secret"]["name"] for source in pod["volumes"][0]["projected"]["sources"]] == ["own", "own-tls"]

@@ -27,7 +27,7 @@ _START_SECONDS: Final = 3.0
 _look_up = socket.getaddrinfo
 
 
-def probe(agent: Agent) -> bool:
+def passes_probe(agent: Agent) -> bool:
     try:
         with closing(http.client.HTTPConnection(agent.address, PROBE_PORT, timeout=1)) as connection:
             connection.request("GET", "/")
@@ -68,7 +68,9 @@ class StatefulSet:
         self.now = current_back_end().now
 
     def resolve(self, host: str, *arguments: Any, **keywords: Any) -> Any:
-        hosts = [pod.agent.address for number, pod in self.pods.items() if number not in self.hidden] if host == SERVICE else [host]
+        hosts = (
+            [pod.agent.address for number, pod in self.pods.items() if number not in self.hidden] if host == SERVICE else [host]
+        )
         return [result for each in hosts for result in _look_up(each, *arguments, **keywords)]
 
     def install(self, replicas: int) -> None:
@@ -106,7 +108,7 @@ class StatefulSet:
                 assert pod.is_terminating, pod.agent.log()[-3000:]
                 self._remove(number)
             else:
-                pod.failures = 0 if probe(pod.agent) else pod.failures + 1
+                pod.failures = 0 if passes_probe(pod.agent) else pod.failures + 1
         for number in range(self.replicas):
             if number not in self.pods and self.starts_at.get(number, 0) <= self.now():
                 flags = *_SERVER_FLAGS, f"-bootstrap-expect={self.replicas}", *self.flags_of(number)
@@ -145,7 +147,9 @@ class StatefulSet:
 
     def _is_settled(self) -> bool:
         is_complete = sorted(self.pods) == list(range(self.replicas))
-        return is_complete and all(pod.is_ready and not pod.failures for pod in self.pods.values()) and self._written_at == math.inf
+        return (
+            is_complete and all(pod.is_ready and not pod.failures for pod in self.pods.values()) and self._written_at == math.inf
+        )
 
     def list_voters(self) -> list[str]:
         servers = self.client.http("GET", "/v1/operator/raft/configuration")["Servers"]

@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.agents import Agent, current_back_end, until
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 
-from .stateful_set import CLIENT_FLAGS, StatefulSet, probe
+from .stateful_set import CLIENT_FLAGS, StatefulSet, passes_probe
 
 SERVERS = ["server-0", "server-1", "server-2"]
 
@@ -150,7 +150,7 @@ def test_generated_operations_keep_the_quorum(servers: StatefulSet, seed: int) -
 
 def test_single_server_is_ready_and_stops_at_once(servers: StatefulSet) -> None:
     servers.install(1)
-    until(lambda: probe(servers.client), "the client agent to be ready")
+    until(lambda: passes_probe(servers.client), "the client agent to be ready")
     servers.delete(0)
     servers.pods[0].agent.wait(2)
 
@@ -166,7 +166,7 @@ def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet
     current_back_end().sleep(absent_seconds)
     assert absent_seconds > 4 or servers.pods[0].agent.dns("web.service.consul").rr
     servers.client = Agent(tmp_path, "node", *CLIENT_FLAGS).start()
-    until(lambda: probe(servers.client), "the new agent to be ready", 3)
+    until(lambda: passes_probe(servers.client), "the new agent to be ready", 3)
     until(lambda: servers.client.dns("web.service.consul").rr, "the service to be in DNS", 10)
 
 

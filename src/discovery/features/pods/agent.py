@@ -79,7 +79,9 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
     previous: set[str] = set()
     while True:
         peers, datacenter = server.replica.configuration.ids(), server.options.datacenter
-        absent = {each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers}
+        absent = {
+            each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers
+        }
         for name in sorted(absent & previous):
             _log.info("marking server as left, it has failed and is no longer in Raft", extra=fields(server=name))
             agent.gossip.lan.force_leave(name)
