@@ -14,6 +14,13 @@ from .images import build_image, build_pause_image
 from .kubelets import Kubernetes, Namespace
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give each test enough time for the build, which counts for the first one that needs it."""
+    for item in items:
+        if item.path.parent == Path(__file__).parent and {"build", "podman", "kubernetes"} & {*getattr(item, "fixturenames", ())}:
+            item.add_marker(pytest.mark.timeout(1800), append=False)
+
+
 @pytest.fixture(scope="package")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a folder with the results of `build_release`."""

@@ -86,8 +86,8 @@ class Container:
 
     def mount(self, target: str, mode: str = "rw") -> Path:
         """Return a new folder of root that appears at `target`, as Docker creates it for a bind mount."""
-        source = self.podman.enclosure.folder / self._folder.name / target.replace("/", "_")
-        source.mkdir(mode=0o755, parents=True)
+        source = self._folder / target.replace("/", "_")
+        source.mkdir(mode=0o755)
         self.options.append(f"--volume={source}:{target}:{mode}")
         return source
 

@@ -95,6 +95,8 @@ class Kubernetes:
     def namespace(self, name: str, *, create: bool = True) -> Iterator["Namespace"]:
         """Yield a namespace, and delete it afterwards. Before that, print its state, which pytest shows after a failure."""
         self.provide_volumes()
+        # An earlier test may have used the same name.
+        self.kubectl("wait", "--for=delete", f"namespace/{name}", f"--timeout={WAIT_SECONDS}s")
         if create:
             self.kubectl("create", "namespace", name)
         namespace = Namespace(self, name)

@@ -18,7 +18,7 @@ from .containers import Podman
 from .debian_root import run
 from .kubelets import wait_for
 
-pytestmark = [needs("docker-compose"), pytest.mark.timeout(1200)]
+pytestmark = needs("docker-compose")
 
 SERVERS = ("server-1", "server-2", "server-3")
 USER = 1234

@@ -13,7 +13,7 @@ from discovery import __version__
 from .containers import Container, Podman
 from .kubelets import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from .builds import PACKAGING
 from .checks import ClientAgent
 from .kubelets import NODES, REPOSITORY, TAG, WAIT_SECONDS, Kubernetes, Namespace, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.long
 
 PAGE = (DOCS / "kubernetes.md").read_text()
 SERVERS, CLIENTS = "app.kubernetes.io/component=server", "app.kubernetes.io/component=client"

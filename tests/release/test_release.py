@@ -32,7 +32,7 @@ WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
 LIBRARY = f"discovery_agent_client-{__version__}-py3-none-any.whl"
 SOURCE = f"discovery_agent-{__version__}.tar.gz"
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -1,9 +1,10 @@
 # First process of an enclosure, which runs in the enclosure's folder. It ends when its input is closed.
 set -eu
 
-# Programs in the enclosure cannot change the cgroups, settings and files of the machine.
-mount --bind /tmp /tmp
-mount --bind "$PWD" "$PWD"
+# Programs in the enclosure cannot change the cgroups, settings and files of the machine, except temporary ones.
+for path in /tmp "${TMPDIR:-/tmp}" "$(dirname "$PWD")"; do
+    mount --bind "$path" "$path"
+done
 for path in / /sys $(awk '$2 ~ "^/sys/fs/cgroup" { print $2 }' /proc/mounts); do
     mount -o remount,bind,ro "$path"
 done
