@@ -37,7 +37,7 @@ class Release:
         self._values: dict[str, dict[str, Any]] = {"image": {}, "servers": {"resources": {"requests": {"cpu": "100m"}}}}
         self.upgrade()
         secret = json.loads(namespace.kubectl("get", "secret", f"{RELEASE}-operator", "--output=json"))
-        self._token = base64.b64decode(secret["data"]["management.token"]).decode()
+        self._token = base64.b64decode(secret["data"]["management.token"]).decode().strip()
         self._address = namespace.kubectl("get", "service", RELEASE, "--output=jsonpath={.spec.clusterIP}")
         self.settle()
 
