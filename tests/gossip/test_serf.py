@@ -223,6 +223,16 @@ def test_failed_and_left_members_are_reaped_after_their_timeouts() -> None:
     assert kinds(rig.take_events()) == [MemberFailed, MemberLeft, MemberReaped, MemberReaped]
 
 
+@pytest.mark.parametrize(("advertised", "seconds"), [("1m0s", 60), ("5m", 300), ("soon", 200), ("-1s", 200)])
+def test_failed_member_is_reaped_after_the_timeout_that_it_advertises(advertised: str, seconds: float) -> None:
+    rig = create_rig(reconnect_timeout=200.0)
+    rig.receive(alive("n2", tags={"rc_tm": advertised}), Dead(1, "n2", LOCAL_NAME))
+    rig.run(seconds - 1)
+    assert rig.status("n2") is MemberStatus.FAILED
+    rig.run(17)
+    assert rig.core.member("n2") is None
+
+
 def test_failed_member_is_reconnected() -> None:
     rig = create_rig("n2")
     rig.receive(Dead(1, "n2", LOCAL_NAME))
