@@ -46,7 +46,8 @@ until kubectl --kubeconfig=kubeconfig get --raw /readyz; do
 done
 # A busy machine must not make a node count as lost.
 kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 --node-monitor-grace-period=300s \
-    --service-account-private-key-file=accounts.key --root-ca-file=pki/apiserver.crt >kube-controller-manager.log 2>&1 &
+    --service-account-private-key-file=accounts.key --root-ca-file=pki/apiserver.crt \
+    --flex-volume-plugin-dir=volume-plugins >kube-controller-manager.log 2>&1 &
 kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 >kube-scheduler.log 2>&1 &
 coredns -conf Corefile >coredns.log 2>&1 &
 for number in 1 2 3; do
