@@ -128,6 +128,20 @@ History:
   history.max_bytes: Largest size of the file `history.db`, at least 16 MiB. 64 MiB of memory with `-dev`.
   history.kv_prefixes: Prefixes of the keys whose values are recorded, such as `["config/"]`.
 
+Services of Kubernetes:
+  kubernetes_sync.enabled: Whether this agent registers the [Services of Kubernetes](kubernetes-services.md) in the catalog.
+  kubernetes_sync.kubeconfig: File with the access to the API server. Defaults to the files of `kubectl`, then to the pod's service account.
+  kubernetes_sync.token_file: File with the [token](kubernetes-services.md#permissions) for the catalog. Defaults to `acl.tokens.agent`.
+  kubernetes_sync.node_name: Node of the catalog that has the instances. Each Kubernetes cluster needs its own.
+  kubernetes_sync.default: Whether a Service without the annotation `consul.hashicorp.com/service-sync` is registered.
+  kubernetes_sync.allow_namespaces: Namespaces whose Services may be registered. `*` stands for any text.
+  kubernetes_sync.deny_namespaces: Exceptions from `allow_namespaces`.
+  kubernetes_sync.service_prefix: Text before each name that no annotation sets.
+  kubernetes_sync.add_namespace_suffix: Whether `-NAMESPACE` follows each name that no annotation sets.
+  kubernetes_sync.shared_names: Names that several namespaces and other nodes [may use together](kubernetes-services.md#names). `*` stands for any text.
+  kubernetes_sync.node_port_address: Address for a NodePort Service, one of `ExternalFirst`, `ExternalOnly`, `InternalOnly` and `Pod`.
+  kubernetes_sync.load_balancer_endpoints: Whether a LoadBalancer Service gets the addresses of its pods, and not those of the load balancer.
+
 etcd's API:
   etcd.enabled: Whether this server offers [etcd's v3 API](etcd.md).
   etcd.listen_client_urls: URLs of the listeners. Defaults to port 2379 of `client_addr`, with TLS if `etcd.cert_file` is set.

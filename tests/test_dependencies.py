@@ -17,7 +17,7 @@ ROOT = Path(__file__).parent.parent
 LOCK_FILES = sorted(path.stem for path in (ROOT / "requirements").glob("*.lock"))
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = CONFIGURATION["project"]["optional-dependencies"]
-EXTRA_OF_FEATURE = {"cloud_join": "cloud", "etcd": "etcd", "mesh": "mesh", "sql": "sql"}
+EXTRA_OF_FEATURE = {"cloud_join": "cloud", "etcd": "etcd", "kubernetes_sync": "cloud", "mesh": "mesh", "sql": "sql"}
 
 
 def normalize(name: str) -> str:

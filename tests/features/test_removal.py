@@ -68,6 +68,7 @@ def load_without(name: str, text: str) -> LoadedConfig:
         ("diagnostics", "enable_debug = true"),
         ("etcd", "server = true etcd { enabled = true }"),
         ("external_checks", "enable_external_checks = true"),
+        ("kubernetes_sync", "kubernetes_sync { enabled = true }"),
         ("mesh", "connect { enabled = true }"),
         ("history", 'history { retention = "24h" }'),
         ("sql", "ports { sql = 8432 }"),

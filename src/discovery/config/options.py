@@ -266,6 +266,25 @@ class History(Section, frozen=True, kw_only=True):
     """Prefixes of the keys whose values are recorded."""
 
 
+class KubernetesSync(Section, frozen=True, kw_only=True):
+    """Registration of Kubernetes' Services in the catalog. Consul has a separate program for this."""
+
+    enabled: Annotated[bool, Needs("kubernetes_sync")] = False
+    kubeconfig: str = ""
+    token_file: str = ""
+    node_name: str = "k8s-sync"
+    default: bool = True
+    """Whether a Service without the annotation `service-sync` is registered."""
+    allow_namespaces: tuple[str, ...] = ("*",)
+    deny_namespaces: tuple[str, ...] = ("kube-system", "kube-public")
+    service_prefix: str = ""
+    add_namespace_suffix: bool = True
+    shared_names: tuple[str, ...] = ()
+    """Patterns of the names that several namespaces and other nodes may use together."""
+    node_port_address: str = "ExternalFirst"
+    load_balancer_endpoints: bool = False
+
+
 class Etcd(Section, frozen=True, kw_only=True):
     """The API of etcd on a server. Keys that etcd also has keep their names and meanings."""
 
@@ -548,6 +567,7 @@ class Options(Section, frozen=True, kw_only=True):
     backup: Backup = Backup()
     history: History = History()
     pod: Pod = Pod()
+    kubernetes_sync: KubernetesSync = KubernetesSync()
 
     acl: Acl = Acl()
     auto_encrypt: AutoEncrypt = AutoEncrypt()

@@ -21,7 +21,7 @@ _DESTINATION_TYPES: Final = ("", "service", "prepared_query")
 _PROXY_MODES: Final = ("", "direct", "transparent")
 _MAX_WEIGHT: Final = 65535
 _META_KEY: Final = re.compile(r"[a-zA-Z0-9_-]+")
-_MAX_PAIRS: Final = 64
+MAX_META_PAIRS: Final = 64
 _MAX_KEY_LENGTH: Final = 128
 _MAX_VALUE_LENGTH: Final = 512
 _RESERVED_PREFIX: Final = "consul-"
@@ -48,8 +48,8 @@ def validate_metadata(meta: Mapping[str, str] | None) -> Iterator[str]:
     """Yield the errors in the metadata of a node or service."""
     if not meta:
         return
-    if len(meta) > _MAX_PAIRS:
-        yield f"Node metadata cannot contain more than {_MAX_PAIRS} key/value pairs"
+    if len(meta) > MAX_META_PAIRS:
+        yield f"Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs"
     for key, value in sorted(meta.items()):
         if error := _validate_pair(key, value):
             yield f"Couldn't load metadata pair ('{key}', '{value}'): {error}"

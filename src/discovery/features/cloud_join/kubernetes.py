@@ -35,7 +35,7 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
     host_network = parse_bool(parameters.get("host_network", "false"))
     query: dict[str, Any] = {name: parameters[name] for name in ("label_selector", "field_selector") if name in parameters}
     addresses: list[str] = []
-    async with ApiClient(await _configure(parameters.get("kubeconfig", ""))) as client:
+    async with ApiClient(await configure(parameters.get("kubeconfig", ""))) as client:
         client.set_default_header("Accept", "application/json")
         while True:
             page = await _fetch_page(client, parameters.get("namespace", "default"), query)
@@ -45,7 +45,7 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
                 return addresses
 
 
-async def _configure(kubeconfig: str) -> Configuration:
+async def configure(kubeconfig: str) -> Configuration:
     """Return the access to the API of `kubeconfig`, else of the default files, else of the pod."""
     configuration = Configuration()
     wanted = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")  # noqa: ASYNC240 (no file access)
@@ -93,13 +93,16 @@ async def _fetch_page(client: ApiClient, namespace: str, query: Mapping[str, Any
             if len(content) > _MAX_RESPONSE_BYTES:
                 raise RequestFailed(f"response of {host} has more than {_MAX_RESPONSE_BYTES} bytes")
     except aiohttp.ClientError as error:
-        # Other texts than those of the connection contain URLs, and so the password of a proxy.
-        cause = error if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
-        raise RequestFailed(f"request to {host} failed: {cause}") from None
+        raise RequestFailed(f"request to {host} failed: {describe_client_error(error)}") from None
     if response.status != 200:
         reason = msgspec.json.decode(content).get("message") if response.content_type == "application/json" else response.reason
         raise RequestFailed(f"{host} returned status {response.status}: {reason!s:.400}")
     return msgspec.json.decode(content)
+
+
+def describe_client_error(error: Exception) -> str:
+    # Other texts than those of the connection contain URLs, and so the password of a proxy.
+    return str(error) if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
 
 
 def _find_address(pod: Any, *, host_network: bool) -> str:

@@ -1,0 +1,40 @@
+"""Runs the synchronization in an agent."""
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+from discovery.daemon.features import AgentContext
+from discovery.model.errors import RequestFailed
+
+from .api import connect
+from .mirror import Mirror
+from .registrations import NODE_ADDRESS_TYPES
+from .synchronizer import Synchronizer
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    # The messages of the library quote responses and the output of credential programs.
+    logging.getLogger("kubernetes_asyncio").setLevel(logging.CRITICAL)
+    options, settings = agent.options, agent.options.kubernetes_sync
+    if not agent.is_standby:
+        mirror = Mirror(partial(connect, settings.kubeconfig), with_nodes=bool(NODE_ADDRESS_TYPES[settings.node_port_address]))
+        read_token = partial(_read_token, agent, settings.token_file)
+        agent.start_task(mirror.run)
+        agent.start_task(Synchronizer(mirror, agent.delegate, settings, options.datacenter, read_token, agent.metrics).run)
+    yield
+
+
+def _read_token(agent: AgentContext, path: str) -> str:
+    if not path:
+        return agent.tokens.node_token
+    try:
+        token = Path(path).read_text(errors="replace").strip()
+    except OSError as error:
+        raise RequestFailed(f"cannot read kubernetes_sync.token_file: {error}") from None
+    if not token:
+        raise RequestFailed(f"{path} is empty, expected a token")
+    return token

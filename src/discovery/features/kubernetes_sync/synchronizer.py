@@ -1,0 +1,276 @@
+"""Writes the difference between the wanted instances and those of one node of the catalog.
+
+Several agents may do that at once, without a lock. Each write is a check-and-set, and a change by another writer is undone only
+after Kubernetes has been listed again. So an agent with an old copy does not overwrite the work of one with a newer copy.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.config.options import KubernetesSync
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.delegate import Delegate
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.identifiers import fold
+from discovery.model.records import EXTERNAL_SOURCE, Node, NodeService
+from discovery.tasks import Pauses, in_batches, runtime
+from discovery.telemetry import Metrics, fields
+
+from . import FAILING_SECONDS, INSTANCES, PROBLEMS, WRITES
+from .mirror import Mirror, Outage, wait_for
+from .objects import Key
+from .registrations import SOURCE, Admission, Wanted, admit, build_wanted, find_owner
+
+_log = logging.getLogger(__package__)
+
+READ_SECONDS: Final = 30.0
+"""Time between two reads of the catalog. A blocking query would return all instances after each of our own writes."""
+_PAUSE_SECONDS: Final = 0.05
+"""Time after a round in which changes accumulate."""
+_MAX_OPERATIONS: Final = 127
+_MAX_BYTES: Final = 256 * 1024
+_CLUSTER_META: Final = "external-k8s-cluster"
+_CLUSTER_SERVICE: Final = Key("default", "kubernetes")
+"""Its UID identifies the Kubernetes cluster, and needs no further permission."""
+_CONFLICT: Final = "index is stale"
+
+
+class _Write(NamedTuple):
+    owner: Key
+    verb: str
+    instance: NodeService
+    """It has the index that the catalog must have."""
+
+
+class _Conflict(Exception):
+    """Another writer has changed the node or its instances."""
+
+
+class Synchronizer:
+    """Keeps the catalog equal to `mirror`. `read_token` may raise `DiscoveryError`."""
+
+    def __init__(
+        self,
+        mirror: Mirror,
+        delegate: Delegate,
+        settings: KubernetesSync,
+        datacenter: str,
+        read_token: Callable[[], str],
+        metrics: Metrics,
+    ) -> None:
+        self._mirror, self._delegate, self._settings = mirror, delegate, settings
+        self._read_token = read_token
+        self._options: dict[str, Any] = {"datacenter": datacenter}
+        self._outage = Outage(
+            "cannot update the services of Kubernetes in the catalog, will retry", "updating the services of Kubernetes again"
+        )
+        self._wanted: dict[Key, Wanted] = {}
+        self._admission = Admission({}, set(), {})
+        self._node: Node | None = None
+        self._stored: dict[Key, dict[str, NodeService]] = {}
+        """Our instances in the catalog, by Service and ID."""
+        self._other_ids: set[str] = set()
+        """Folded IDs of the other instances on our node."""
+        self._foreign: set[str] | None = None
+        self._pending: set[Key] = set()
+        """Services whose instances may differ from the stored ones."""
+        self._changed_by_others: set[Key] = set()
+        """Services whose stored instances may be newer than the mirror."""
+        self._errors: dict[Key, str] = {}
+        """Why the servers have refused a write. It is repeated after the next read of the catalog."""
+        self._problems: dict[Key, list[str]] = {}
+        self._is_started = False
+        self._writes = metrics.counter(WRITES)
+        metrics.gauge(INSTANCES).read = lambda: float(self._count_instances())
+        metrics.gauge(PROBLEMS).read = lambda: float(len(self._problems))
+        metrics.gauge(FAILING_SECONDS).read = lambda: max(mirror.outage.seconds, self._outage.seconds)
+
+    def _count_instances(self) -> int:
+        return sum(map(len, self._stored.values()))
+
+    async def run(self) -> None:
+        read_at = 0.0
+        while True:
+            try:
+                if must_read := runtime.monotonic() >= read_at:
+                    await self._read_catalog()
+                    read_at = runtime.monotonic() + READ_SECONDS
+                await self._reconcile(was_read=must_read)
+            except _Conflict:
+                read_at = 0.0
+                await asyncio.sleep(4 * _PAUSE_SECONDS)
+            except DiscoveryError as error:
+                # The write may have been applied.
+                read_at = 0.0
+                await self._outage.report_and_pause(error)
+            else:
+                self._outage.end()
+                await asyncio.sleep(_PAUSE_SECONDS)
+                await wait_for(self._mirror.has_changed, read_at - runtime.monotonic())
+
+    async def _read_catalog(self) -> None:
+        self._options["token"] = self._read_token()
+        request = r.NodeSpecificRequest(node=self._settings.node_name, require_consistent=True, **self._options)
+        found = (await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)).node_services
+        stored: dict[Key, dict[str, NodeService]] = {}
+        other_ids = set()
+        async for batch in in_batches(found.services or ()):
+            for instance in batch:
+                if owner := find_owner(instance):
+                    stored.setdefault(owner, {})[instance.id] = instance
+                else:
+                    other_ids.add(fold(instance.id))
+        changed = {key for key in stored.keys() | self._stored.keys() if stored.get(key, {}) != self._stored.get(key, {})}
+        self._node, self._stored, self._other_ids = found.node, stored, other_ids
+        self._changed_by_others |= changed
+        self._pending |= changed | self._errors.keys()
+
+    async def _read_names(self) -> None:
+        """Find the names that instances on other nodes have."""
+        reply = await self._delegate.call(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(**self._options))
+        own = fold(self._settings.node_name)
+        foreign = {
+            fold(summary.name)
+            async for batch in in_batches(reply.services)
+            for summary in batch
+            if any(fold(node) != own for node in summary.nodes or ())
+        }
+        self._foreign = None if reply.results_filtered_by_acls else foreign
+
+    async def _reconcile(self, *, was_read: bool) -> None:
+        """Bring the catalog up to date. Raises `DiscoveryError` and `_Conflict`."""
+        if not self._mirror.services:
+            await self._refresh_mirror()
+        self._require_own_node()
+        if was_read:
+            await self._read_names()
+        writes = await self._plan()
+        if any(write.owner in self._changed_by_others for write in writes):
+            # This lasts as long as the API server is away.
+            await self._refresh_mirror()
+            await self._read_names()
+            writes = await self._plan()
+        elif not was_read and any(write.verb == "cas" and not self._is_registered(write.owner) for write in writes):
+            await self._read_names()
+            writes = await self._plan()
+        for key in self._pending:
+            self._errors.pop(key, None)
+        for owner, _, instance in writes:
+            if instance.id in self._other_ids:
+                self._errors[owner] = f"the ID {instance.id} was registered by something else. Deregister that instance"
+        for batch in _split(write for write in writes if write.instance.id not in self._other_ids):
+            await self._write(batch)
+        self._pending.clear()
+        self._changed_by_others.clear()
+        self._report()
+
+    async def _refresh_mirror(self) -> None:
+        await self._mirror.refresh()
+        self._changed_by_others.clear()
+
+    def _require_own_node(self) -> Node:
+        """Return the node, with the index 0 if it is new. Raises `RequestFailed` if it belongs to something else."""
+        name, identity = self._settings.node_name, self._mirror.services.get(_CLUSTER_SERVICE)
+        if identity is None:
+            raise RequestFailed(f"the Service {_CLUSTER_SERVICE}, which identifies the Kubernetes cluster, does not exist")
+        meta = {EXTERNAL_SOURCE: SOURCE, _CLUSTER_META: identity.metadata.uid}
+        node = self._node or Node(node=name, address="127.0.0.1", meta=meta)
+        if (node.meta or {}).get(_CLUSTER_META) != identity.metadata.uid:
+            raise RequestFailed(
+                f"the node {name} was not registered for this Kubernetes cluster. Set another kubernetes_sync.node_name, "
+                "or deregister the node if it is no longer in use"
+            )
+        return node
+
+    def _is_registered(self, key: Key) -> bool:
+        name = fold(self._wanted[key].name)
+        return any(fold(instance.service) == name for instance in self._stored.get(key, {}).values())
+
+    async def _plan(self) -> list[_Write]:
+        """Return the writes for the pending Services. Removals come first, because a dead instance does more harm."""
+        mirror, pauses = self._mirror, Pauses()
+        for key in mirror.take_changes():
+            self._pending.add(key)
+            if service := mirror.services.get(key):
+                self._wanted[key] = build_wanted(service, mirror.slices.get(key, {}).values(), mirror.nodes, self._settings)
+            else:
+                self._wanted.pop(key, None)
+            await pauses.pause_if_due()
+        registered, before = set(filter(self._is_registered, self._wanted)), self._admission
+        self._admission = admit(self._wanted, registered, before.holders, self._foreign, self._settings.shared_names)
+        self._pending |= before.refused ^ self._admission.refused
+        writes = []
+        for key in sorted(self._pending):
+            wanted = {} if key in self._admission.refused else self._wanted.get(key, Wanted()).instances
+            stored = self._stored.get(key, {})
+            writes += [_Write(key, "delete-cas", instance) for name, instance in stored.items() if name not in wanted]
+            for name, instance in wanted.items():
+                old = stored.get(name)
+                new = replace(instance, create_index=old.create_index, modify_index=old.modify_index) if old else instance
+                if new != old:
+                    writes.append(_Write(key, "cas", new))
+            await pauses.pause_if_due()
+        return sorted(writes, key=lambda write: write.verb == "cas")
+
+    async def _write(self, writes: list[_Write]) -> None:
+        """Apply the writes in one transaction, without those that the servers refuse."""
+        while writes:
+            node = self._require_own_node()
+            # The first operation creates the node, or makes sure that it is still ours.
+            ops = [r.TxnOp(node=r.TxnNodeOp("cas", node))]
+            ops += [r.TxnOp(service=r.TxnServiceOp(write.verb, node.node, write.instance)) for write in writes]
+            reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._options))
+            errors = {error.op_index: error.what for error in reply.errors or ()}
+            if not errors:
+                self._record(writes, reply.results or [])
+                return
+            if any(_CONFLICT in text for text in errors.values()):
+                raise _Conflict
+            if 0 in errors:
+                raise RequestFailed(f"{errors[0]}. The token needs write access to the node {node.node}")
+            self._errors |= {writes[number - 1].owner: f"the servers refused a change: {text}" for number, text in errors.items()}
+            writes = [write for number, write in enumerate(writes, 1) if number not in errors]
+
+    def _record(self, writes: list[_Write], results: list[r.TxnResult]) -> None:
+        written = {result.service.id: result.service for result in results if result.service}
+        self._node = next((result.node for result in results if result.node), self._node)
+        for owner, verb, instance in writes:
+            if verb == "cas" and instance.id in written:
+                self._stored.setdefault(owner, {})[instance.id] = written[instance.id]
+            else:
+                self._stored.get(owner, {}).pop(instance.id, None)
+        self._writes.inc(len(writes))
+
+    def _report(self) -> None:
+        """Log the problems that are new."""
+        problems = {key: list(wanted.problems) for key, wanted in self._wanted.items() if wanted.problems}
+        for key, text in (*self._admission.problems.items(), *self._errors.items()):
+            problems.setdefault(key, []).append(text)
+        for key, texts in problems.items():
+            if new := [text for text in texts if text not in self._problems.get(key, ())]:
+                more = f" (and {len(new) - 5} more)" if len(new) > 5 else ""
+                _log.warning("problem with a Service of Kubernetes", extra=fields(service=key, problem="; ".join(new[:5]) + more))
+        self._problems = problems
+        if not self._is_started:
+            self._is_started = True
+            _log.info("services of Kubernetes synchronized", extra=fields(instances=self._count_instances()))
+
+
+def _split(writes: Iterable[_Write]) -> Iterator[list[_Write]]:
+    """Yield transactions that are small enough not to delay other writes."""
+    batch: list[_Write] = []
+    size = 0
+    for write in writes:
+        batch.append(write)
+        size += len(msgspec.msgpack.encode(write.instance))
+        if len(batch) == _MAX_OPERATIONS or size >= _MAX_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
