@@ -83,6 +83,7 @@ nav:
           - running-a-cluster.md
           - datacenters.md
           - kubernetes.md
+          - kubernetes-services.md
           - sizing.md
           - read-replicas.md
           - joining.md

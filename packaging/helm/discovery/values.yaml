@@ -92,6 +92,33 @@ clients:
   extraVolumes: []
   extraVolumeMounts: []
 
+# A further client agent that registers the Services of Kubernetes in the catalog. See docs/kubernetes-services.md.
+sync:
+  enabled: false
+  # Node of the catalog that has the instances. Each Kubernetes cluster needs its own.
+  nodeName: k8s-sync
+  # Address for a NodePort Service: ExternalFirst, ExternalOnly or InternalOnly of its nodes, or Pod.
+  nodePortAddress: ExternalFirst
+  # Default: that of the client agents.
+  secret: ""
+  # Further settings in HCL, such as: kubernetes_sync { default = false }
+  config: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {kubernetes.io/os: linux}
+  # The catalog does not change while this pod is on a failed node. By default, Kubernetes would wait five minutes.
+  tolerations:
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  affinity: {}
+  extraEnv: []
+  extraEnvFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+
 ui:
   # Service RELEASE-ui, which leads from port 443 to the HTTPS port of the servers.
   service:

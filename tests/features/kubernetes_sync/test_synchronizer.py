@@ -58,7 +58,11 @@ class Catalog:
     def start(self, api: FakeApi, **settings: Any) -> asyncio.Future[Any]:
         mirror, metrics = Mirror(api.connect, with_nodes=True), Metrics(node="a", of_features=SCHEMA.metrics)
         synchronizer = Synchronizer(mirror, cast(Delegate, self), KubernetesSync(**settings), "dc1", str, metrics)
-        self.tasks.append(asyncio.gather(mirror.run(), synchronizer.run()))
+
+        async def run() -> None:
+            await asyncio.gather(mirror.run(), synchronizer.run())
+
+        self.tasks.append(asyncio.create_task(run()))
         return self.tasks[-1]
 
     def register(self, node_name: str, name: str, service_id: str = "") -> None:
@@ -78,7 +82,6 @@ class Catalog:
     def stop(self, task: asyncio.Future[Any]) -> None:
         self.tasks.remove(task)
         task.cancel()
-        task.add_done_callback(asyncio.Future.exception)
 
 
 async def start_with_one_pod() -> tuple[Kubernetes, FakeApi, Catalog]:
@@ -126,6 +129,7 @@ async def test_silent_watch_is_replaced() -> None:
 async def test_agent_with_an_old_copy_does_not_undo_a_change() -> None:
     cluster, api, catalog = await start_with_one_pod()
     api.forbidden = {Service}
+    await asyncio.sleep(1)
     catalog.start(FakeApi(cluster))
     cluster.apply(endpoints("web", ["10.1.0.2"]))
     await asyncio.sleep(3 * READ_SECONDS)

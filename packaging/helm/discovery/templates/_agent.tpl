@@ -1,4 +1,4 @@
-{{/* Each template takes a dictionary with the root context "top" and the "role", which is "server" or "client". */}}
+{{/* Each template takes a dictionary with the root context "top" and the "role", which is "server", "client" or "sync". */}}
 
 {{- define "discovery.selector" -}}
 app.kubernetes.io/name: discovery
@@ -30,11 +30,11 @@ labels:
 {{- end }}
 
 {{/* Template of a pod. It ends with the list of volumes, so that the caller can add to that list and to "spec".
-The dictionary can have further "args" and "mounts" of the agent. */}}
+The dictionary can have further "args" and "mounts" of the agent, and its "values". */}}
 {{- define "discovery.pod" -}}
 {{- $release := .top.Release.Name }}
 {{- $image := .top.Values.image }}
-{{- $values := get .top.Values (printf "%ss" .role) }}
+{{- $values := .values | default (get .top.Values (printf "%ss" .role)) }}
 {{- $secret := $values.secret | default (printf "%s-%s" $release .role) -}}
 metadata:
   labels:
@@ -57,7 +57,7 @@ spec:
     - name: {{ quote . }}
     {{- end }}
   {{- end }}
-  automountServiceAccountToken: false
+  automountServiceAccountToken: {{ eq .role "sync" }}
   enableServiceLinks: false
   # A server uses up to 50 s of this (pod.stop_timeout) to wait until the cluster can lose it.
   terminationGracePeriodSeconds: 60
@@ -88,7 +88,7 @@ spec:
         # A pod cannot tell its replacement from the removal of its node, so it never leaves.
         - -hcl=advertise_reconnect_timeout = "3m"
         # Applications run in other pods.
-        - -client=0.0.0.0
+        - -client={{ eq .role "client" | ternary "0.0.0.0" "127.0.0.1" }}
         {{- end }}
         {{- range .args }}
         - {{ replace "$" "$$" . | quote }}
@@ -107,7 +107,7 @@ spec:
         - name: INSTALLATION
           valueFrom: {secretKeyRef: {name: {{ $release }}-installation, key: id}}
         - name: NODE_NAME
-          valueFrom: {fieldRef: {fieldPath: {{ eq .role "server" | ternary "metadata.name" "spec.nodeName" }}}}
+          valueFrom: {fieldRef: {fieldPath: {{ eq .role "client" | ternary "spec.nodeName" "metadata.name" }}}}
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         {{- if eq .role "server" }}

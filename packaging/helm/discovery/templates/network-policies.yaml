@@ -3,7 +3,7 @@
 {{- if and (or .Values.metrics.podMonitor.enabled .Values.ui.service.enabled) (not $policy.httpsFrom) }}
 {{- fail "The network policy would block Prometheus and the web interface. List their pods or addresses in networkPolicy.httpsFrom." }}
 {{- end }}
-{{- range $role := .Values.clients.enabled | ternary (list "server" "client") (list "server") }}
+{{- range $role := compact (list "server" (ternary "client" "" .Values.clients.enabled) (ternary "sync" "" .Values.sync.enabled)) }}
 {{- $agent := dict "top" $ "role" $role }}
 {{- $selector := include "discovery.selector" $agent | fromYaml }}
 ---
