@@ -15,11 +15,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.measuring import read_cpu_seconds, read_proc_figure
 from tests.cluster.agents import Agent, run_agent, until
 from tests.features.kubernetes_sync.api_server import run_api_server
 from tests.features.kubernetes_sync.manifests import Manifest, endpoints, service
 from tests.features.kubernetes_sync.test_with_agents import METRICS, read_metric
+
+from benchmarks.measuring import read_cpu_seconds, read_proc_figure
 
 IDLE_SECONDS = 60
 CHANGES = 50
@@ -38,7 +39,9 @@ def read_usage(client: Agent, server: Agent) -> list[float]:
 def measuring(name: str, client: Agent, server: Agent, repetitions: int = 1) -> Iterator[None]:
     before = read_usage(client, server)
     yield
-    seconds, own, of_server, writes = ((new - old) / repetitions for old, new in zip(before, read_usage(client, server), strict=True))
+    seconds, own, of_server, writes = (
+        (new - old) / repetitions for old, new in zip(before, read_usage(client, server), strict=True)
+    )
     assert client.process is not None
     memory = read_proc_figure(client.process.pid, "status", "VmRSS") >> 10
     print(f"| {name} | {seconds:.2f} | {own:.3f} | {of_server:.3f} | {memory} | {writes:,.0f} |", flush=True)
@@ -62,7 +65,11 @@ def main() -> None:
         client = Agent(folder, "client", f"-retry-join={server.address}", METRICS, api.flag)
         stack.callback(client.kill)
         api.grant_role()
-        print("| step | time, s | CPU of the agent, s | CPU of the server, s | memory of the agent, MiB | writes |\n" + "|---" * 6 + "|")
+        print(
+            "| step | time, s | CPU of the agent, s | CPU of the server, s | memory of the agent, MiB | writes |\n"
+            + "|---" * 6
+            + "|"
+        )
         with measuring("start without Services", client, server):
             start_and_wait(client)
         client.kill()
@@ -87,7 +94,9 @@ def main() -> None:
         client.kill()
         with measuring("restart", client, server):
             start_and_wait(client)
-        print(f"From a request to Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms")
+        print(
+            f"From a request to Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms"
+        )
 
 
 if __name__ == "__main__":

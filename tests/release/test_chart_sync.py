@@ -39,14 +39,24 @@ def test_only_the_pod_of_the_synchronization_may_read_kubernetes() -> None:
 
 def create_workload(image: str) -> list[dict[str, Any]]:
     """Return a Deployment whose pods are ready until they have the file /tmp/down, and its Service."""
-    probe = {"exec": {"command": ["test", "!", "-e", "/tmp/down"]}, "periodSeconds": 1, "timeoutSeconds": 10, "failureThreshold": 1}
+    probe = {
+        "exec": {"command": ["test", "!", "-e", "/tmp/down"]},
+        "periodSeconds": 1,
+        "timeoutSeconds": 10,
+        "failureThreshold": 1,
+    }
     container = {"name": "web", "image": image, "command": ["sleep", "3600"], "readinessProbe": probe}
     labels = {"app": "web"}
     pod = {"metadata": {"labels": labels}, "spec": {"containers": [container], "terminationGracePeriodSeconds": 1}}
     deployment = {"replicas": 2, "selector": {"matchLabels": labels}, "template": pod}
     return [
         {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": deployment},
-        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": {"selector": labels, "ports": [{"port": 80}]}},
+        {
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": "web"},
+            "spec": {"selector": labels, "ports": [{"port": 80}]},
+        },
     ]
 
 
@@ -58,7 +68,9 @@ def prepare_machine(namespace: Namespace, folder: Path) -> list[str]:
             (target / name).write_text(base64.b64decode(content).decode().replace("/etc/discovery", str(folder)))
     (folder / "kubeconfig").write_text(namespace.kubectl("config", "view", "--raw", "--flatten"))
     command = re.findall(r"^discovery agent .*?[^\\]$", PAGE, re.MULTILINE | re.DOTALL)[0].replace("\\\n", "")
-    return shlex.split(command.replace("/etc/discovery", str(folder)).replace("namespace=discovery", f"namespace={namespace.name}"))
+    return shlex.split(
+        command.replace("/etc/discovery", str(folder)).replace("namespace=discovery", f"namespace={namespace.name}")
+    )
 
 
 @pytest.mark.long

@@ -29,7 +29,9 @@ class Access(NamedTuple):
 
     def apply(self, manifest: Manifest) -> None:
         group, metadata = "api" if manifest["apiVersion"] == "v1" else "apis", manifest["metadata"]
-        path = f"/{group}/{manifest['apiVersion']}/namespaces/{metadata['namespace']}/{manifest['kind'].lower()}s/{metadata['name']}"
+        path = (
+            f"/{group}/{manifest['apiVersion']}/namespaces/{metadata['namespace']}/{manifest['kind'].lower()}s/{metadata['name']}"
+        )
         headers = {"Content-Type": "application/apply-patch+yaml"}
         response = self.admin.patch(f"{path}?fieldManager=test", content=json.dumps(manifest), headers=headers)
         assert response.is_success, response.text
@@ -54,5 +56,7 @@ def run_api_server(folder: Path) -> Iterator[Access]:
             api.create("/api/v1/namespaces/shop/serviceaccounts", "sync")
             token = api.call("POST", "/api/v1/namespaces/shop/serviceaccounts/sync/token", {"spec": {}})["status"]["token"]
             api.write_kubeconfig(kubeconfig)
-            kubeconfig.write_text(json.dumps(json.loads(kubeconfig.read_text()) | {"users": [{"name": "test", "user": {"token": token}}]}))
+            kubeconfig.write_text(
+                json.dumps(json.loads(kubeconfig.read_text()) | {"users": [{"name": "test", "user": {"token": token}}]})
+            )
             yield Access(admin, f'-hcl=kubernetes_sync {{ enabled = true kubeconfig = "{kubeconfig}" }}')

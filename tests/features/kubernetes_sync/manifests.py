@@ -27,7 +27,12 @@ def service(
     """Return a Service. The names of `annotations` lack their prefix."""
     prefixed = {f"consul.hashicorp.com/{key}": value for key, value in (annotations or {}).items()}
     metadata = {"name": name, "namespace": namespace, "annotations": prefixed, "labels": dict(labels or {})}
-    return {"kind": "Service", "apiVersion": "v1", "metadata": metadata, "spec": {"ports": [{"name": "http", "port": 80}], **spec}}
+    return {
+        "kind": "Service",
+        "apiVersion": "v1",
+        "metadata": metadata,
+        "spec": {"ports": [{"name": "http", "port": 80}], **spec},
+    }
 
 
 def endpoint(address: str, pod: str = "", node: str = "node1", **conditions: bool) -> Manifest:
@@ -36,7 +41,12 @@ def endpoint(address: str, pod: str = "", node: str = "node1", **conditions: boo
 
 
 def endpoints(
-    name: str, items: Iterable[str | Manifest], *, namespace: str = "shop", part: str = "a", ports: Mapping[str, int] | None = None
+    name: str,
+    items: Iterable[str | Manifest],
+    *,
+    namespace: str = "shop",
+    part: str = "a",
+    ports: Mapping[str, int] | None = None,
 ) -> Manifest:
     """Return an EndpointSlice of the Service `name`. An item is an endpoint, or the address of a ready one."""
     listed = [endpoint(item) if isinstance(item, str) else item for item in items]

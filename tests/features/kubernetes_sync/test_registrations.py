@@ -118,7 +118,10 @@ def test_pod_with_two_families_is_one_instance(families: list[str], address: str
     parts = endpoints("web", [endpoint("fd00::1", "a")]), endpoints("web", [endpoint("10.1.0.1", "a")], part="b")
     (instance,) = build(service("web", ipFamilies=families), *parts).instances.values()
     assert instance.address == address
-    assert instance.tagged_addresses == {"lan_ipv4": ServiceAddress("10.1.0.1", 8080), "lan_ipv6": ServiceAddress("fd00::1", 8080)}
+    assert instance.tagged_addresses == {
+        "lan_ipv4": ServiceAddress("10.1.0.1", 8080),
+        "lan_ipv6": ServiceAddress("fd00::1", 8080),
+    }
 
 
 PODS = ["10.1.0.1:8080", "10.1.0.2:8080", "10.1.0.3:8080"]
@@ -176,7 +179,11 @@ def test_generated_services_yield_valid_instances_in_any_order_of_slices() -> No
 
 
 OLD, NEW, SIBLING = Key("z", "old"), Key("a", "new"), Key("z", "sibling")
-CLAIMS = {OLD: Wanted("web", rank=(True, "2020")), NEW: Wanted("WEB", rank=(True, "2021")), SIBLING: Wanted("web", rank=(True, "2022"))}
+CLAIMS = {
+    OLD: Wanted("web", rank=(True, "2020")),
+    NEW: Wanted("WEB", rank=(True, "2021")),
+    SIBLING: Wanted("web", rank=(True, "2022")),
+}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,9 @@ from discovery.model.feature import Feature, Metric
 
 INSTANCES: Final = Metric("kubernetes_sync.instances", "gauge", "Instances that are registered for Kubernetes")
 PROBLEMS: Final = Metric("kubernetes_sync.problems", "gauge", "Services of Kubernetes that are not registered as they ask")
-FAILING_SECONDS: Final = Metric("kubernetes_sync.failing_seconds", "gauge", "Time for which the catalog has not followed Kubernetes")
+FAILING_SECONDS: Final = Metric(
+    "kubernetes_sync.failing_seconds", "gauge", "Time for which the catalog has not followed Kubernetes"
+)
 WRITES: Final = Metric("kubernetes_sync.writes", "counter", "Instances that were registered, changed or removed for Kubernetes")
 
 FEATURE: Final = Feature(

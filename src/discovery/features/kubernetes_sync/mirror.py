@@ -79,9 +79,13 @@ class Mirror:
         self._changed: set[Key] = set()
         self._have_nodes_changed = False
         self.has_changed = asyncio.Event()
-        self.outage = Outage("cannot follow Kubernetes, its services stay in the catalog, will retry", "following Kubernetes again")
+        self.outage = Outage(
+            "cannot follow Kubernetes, its services stay in the catalog, will retry", "following Kubernetes again"
+        )
         self._connect = connect
-        self._objects: dict[type[Object], dict[Key, Object]] = {Service: {}, EndpointSlice: {}} | ({Node: {}} if with_nodes else {})
+        self._objects: dict[type[Object], dict[Key, Object]] = {Service: {}, EndpointSlice: {}} | (
+            {Node: {}} if with_nodes else {}
+        )
         self._wants_list = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 

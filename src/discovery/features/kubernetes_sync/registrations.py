@@ -72,7 +72,9 @@ def matches(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(name, fold(pattern)) for pattern in patterns)
 
 
-def build_wanted(service: Service, slices: Iterable[EndpointSlice], nodes: Mapping[Key, Node], settings: KubernetesSync) -> Wanted:
+def build_wanted(
+    service: Service, slices: Iterable[EndpointSlice], nodes: Mapping[Key, Node], settings: KubernetesSync
+) -> Wanted:
     """Return the instances of a Service. A bad name or port leaves it out, and any other bad value is left out itself."""
     key, annotations = service.key, service.metadata.annotations
     if matches(key.namespace, settings.deny_namespaces) or not matches(key.namespace, settings.allow_namespaces):
