@@ -2,8 +2,8 @@
 
     scripts/bench kubernetes_sync [--services 1000] [--endpoints 10]
 
-`kube-apiserver` must be in PATH. One server has the catalog, and a client agent synchronizes. Each row has the processor time of both,
-the memory of the client agent, and the instances that it has written. The rows of a start include that of the agent.
+`kube-apiserver` must be in PATH. One server has the catalog, and a client agent synchronizes. Each row has the processor
+time of both, the memory of the client agent, and the instances that it has written. A start includes that of the process.
 """
 
 import argparse
@@ -95,7 +95,7 @@ def main() -> None:
         with measuring("restart", client, server):
             start_and_wait(client)
         print(
-            f"From a request to Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms"
+            f"From Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms"
         )
 
 

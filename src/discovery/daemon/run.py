@@ -48,6 +48,9 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     except (ValueError, OSError) as error:
         print(f"==> {error}", file=sys.stderr)
         return 1
+    # The user of a container may have no home directory, and kubernetes-asyncio cannot be imported without one.
+    if os.path.expanduser("~") == "~":
+        os.environ["HOME"] = "/"
     configure_collector()
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()

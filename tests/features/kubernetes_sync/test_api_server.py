@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,16 @@ from .test_with_agents import METRICS, read_metric, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("other programs"), needs("kube-apiserver"), needs("openssl")]
 
+WITHOUT_HOME = """
+import os, pwd, sys
+from discovery.__main__ import main
+
+os.environ.pop("HOME", None)
+pwd.getpwuid = {}.__getitem__
+sys.exit(main())
+"""
+"""The program as it runs in a pod whose user is not in /etc/passwd."""
+
 
 async def watch_from_start(kubeconfig: Path) -> None:
     async def ignore(_event: str, _changed: Object) -> None:
@@ -29,6 +40,7 @@ async def watch_from_start(kubeconfig: Path) -> None:
 
 def test_agent_follows_api_server_with_least_permissions(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "server")
+    agent.program = [sys.executable, "-c", WITHOUT_HOME]
     try:
         with run_api_server(tmp_path) as api:
             # The lists have several pages.

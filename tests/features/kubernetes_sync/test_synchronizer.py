@@ -22,7 +22,7 @@ from discovery.telemetry import Metrics
 from tests.cluster.virtual_time import in_virtual_time
 from tests.schema import SCHEMA
 
-from .manifests import FakeApi, Kubernetes, endpoint, endpoints, node, service
+from .manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
 
 SETTLED_SECONDS = 50
 """Time in which a silent watch is noticed, and the catalog is read."""
@@ -217,7 +217,7 @@ async def test_two_agents_converge_after_generated_faults(seed: int) -> None:
             case "silence":
                 apis[number].silence()
             case "access":
-                apis[number].forbidden ^= {rng.choice([Service, EndpointSlice])}
+                apis[number].forbidden ^= {rng.choice(list(KINDS.values()))}
             case "restart":
                 catalog.stop(agents[number])
                 agents[number] = catalog.start(apis[number])

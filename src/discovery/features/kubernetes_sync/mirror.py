@@ -83,9 +83,9 @@ class Mirror:
             "cannot follow Kubernetes, its services stay in the catalog, will retry", "following Kubernetes again"
         )
         self._connect = connect
-        self._objects: dict[type[Object], dict[Key, Object]] = {Service: {}, EndpointSlice: {}} | (
-            {Node: {}} if with_nodes else {}
-        )
+        self._objects: dict[type[Object], dict[Key, Object]] = {Service: {}, EndpointSlice: {}}
+        if with_nodes:
+            self._objects[Node] = {}
         self._wants_list = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 

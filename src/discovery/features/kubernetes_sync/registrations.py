@@ -96,7 +96,7 @@ def build_wanted(
 
     problems: list[str] = []
     tags, weights, meta = _read_tags(service, problems), _read_weights(service, problems), _build_meta(service, problems)
-    instances = {}
+    instances: dict[str, NodeService] = {}
     for target in _list_targets(service, slices, nodes, settings, problems):
         ports = _list_ports(port_names, target.ports, choice)
         if ports is None:
