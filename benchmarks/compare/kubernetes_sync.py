@@ -94,9 +94,7 @@ def main() -> None:
         client.kill()
         with measuring("restart", client, server):
             start_and_wait(client)
-        print(
-            f"From Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms"
-        )
+        print(f"From Kubernetes to the catalog: median {statistics.median(delays):.0f} ms, at most {max(delays):.0f} ms")
 
 
 if __name__ == "__main__":

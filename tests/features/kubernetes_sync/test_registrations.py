@@ -109,7 +109,11 @@ def test_port_does_not_depend_on_the_order_in_the_slice(choice: str, port: int) 
 
 
 def test_only_ready_endpoints_count_and_each_once() -> None:
-    others: list[str | Manifest] = [endpoint("10.1.0.2", ready=False), endpoint("10.1.0.3", ready=True, terminating=True), "10.1.0.1"]
+    others: list[str | Manifest] = [
+        endpoint("10.1.0.2", ready=False),
+        endpoint("10.1.0.3", ready=True, terminating=True),
+        "10.1.0.1",
+    ]
     assert list_addresses(build(service("web"), ONE_POD, endpoints("web", others, part="b"))) == ["10.1.0.1:8080"]
 
 
