@@ -22,7 +22,7 @@ def test_every_option_that_is_named_like_a_secret_is_one() -> None:
     fields = {f"{shape}.{name}": kind for shape, found in SHAPES.items() for name, kind in found.items()}
     kinds = {path: key.value_type for path, key in schema.known_keys().items()} | fields
     named = {path for path, kind in kinds.items() if kind in TEXTS and like_a_secret.search(path)}
-    assert named == {"auto_config.intro_token_file", "token_dirs"}, "give them the type SECRET"
+    assert named == {"auto_config.intro_token_file", "kubernetes_sync.token_file", "token_dirs"}, "give them the type SECRET"
 
 
 @pytest.mark.parametrize(
