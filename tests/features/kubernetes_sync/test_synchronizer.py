@@ -163,10 +163,21 @@ async def test_name_of_a_machine_is_used_only_when_it_is_free() -> None:
 @in_virtual_time
 async def test_namespace_keeps_its_name_while_it_has_no_ready_pod() -> None:
     cluster, _, catalog = await start_with_one_pod()
+    cluster.apply(service("web", {"service-name": "web-shop"}))
     cluster.apply(service("web", {"service-name": "web-shop"}, namespace="a"), endpoints("web", ["10.9.0.1"], namespace="a"))
     cluster.apply(endpoints("web", []))
     await asyncio.sleep(SETTLED_SECONDS)
     assert catalog.read() == set()
+
+
+@pytest.mark.parametrize("service_id", ["", "web.shop.10.1.0.1-8080"], ids=["node", "instance"])
+@in_virtual_time
+async def test_deregistration_by_hand_is_undone(service_id: str) -> None:
+    _, _, catalog = await start_with_one_pod()
+    catalog.deregister(service_id)
+    assert catalog.read() == set()
+    await asyncio.sleep(READ_SECONDS)
+    assert catalog.read() == {"web-shop 10.1.0.1"}
 
 
 @in_virtual_time
