@@ -80,6 +80,14 @@ class Release:
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         self.api.call("POST", f"{self.path}/persistentvolumeclaims", {"metadata": metadata, "spec": spec})
 
+    def delete_claim(self, name: str) -> None:
+        """Delete a claim, and remove its protection as Kubernetes does when its pod has ended."""
+        path = f"{self.path}/persistentvolumeclaims/{name}"
+        self.api.call("DELETE", path)
+        claim = self.api.call("GET", path)
+        claim["metadata"]["finalizers"] = []
+        self.api.call("PUT", path, claim)
+
     def renew(self) -> str:
         cron_job: Any = self.api.call("GET", f"/apis/batch/v1/namespaces/{self.namespace}/cronjobs/d-renew")
         done = run_job(self.api, self.folder, self.namespace, cron_job["spec"]["jobTemplate"]["spec"])
@@ -133,9 +141,19 @@ def test_installation_gets_a_new_id_only_without_the_data_of_the_servers(release
     release.install()
     assert release.read_secrets() == first
     release.uninstall()
-    release.api.call("DELETE", f"{release.path}/persistentvolumeclaims/data-d-server-0")
+    release.delete_claim("data-d-server-0")
     release.install()
     assert [name for name, files in release.read_secrets().items() if files != first[name]] == ["installation"]
+
+
+def test_installation_is_refused_while_old_servers_use_deleted_claims(release: Release) -> None:
+    release.install()
+    release.create_claim("data-d-server-0")
+    release.uninstall()
+    release.api.call("DELETE", f"{release.path}/persistentvolumeclaims/data-d-server-0")
+    assert "are still being deleted" in release.read_refusal()
+    release.delete_claim("data-d-server-0")
+    release.install()
 
 
 @pytest.mark.parametrize("claim", ["data-d-server-0", "backups-d-server-0"])

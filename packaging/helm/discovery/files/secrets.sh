@@ -132,6 +132,10 @@ if [[ $1 == setup ]]; then
     selector=app.kubernetes.io/name=discovery,app.kubernetes.io/instance=$RELEASE,app.kubernetes.io/component=server
     request GET "$core/persistentvolumeclaims?labelSelector=$selector"
     claims=$(jq -r '[.items[].metadata | select(.deletionTimestamp | not).name] | join(" ")' response)
+    # Servers run for up to a minute after "helm uninstall", and new ones would get the data from them.
+    if [[ $claims != *"data-$RELEASE-server-"* && $(jq '[.items[].metadata.deletionTimestamp] | any' response) == true ]]; then
+        refuse "The volumes of an earlier cluster are still being deleted. Wait until its pods have ended, and try again."
+    fi
     if [[ $HAS_OWN_SECRETS == false ]]; then
         [[ $has_authority ]] || create_authority
         [[ ! $has_authority ]] || create_from_authority
