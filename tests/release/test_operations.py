@@ -94,7 +94,9 @@ class Release:
         with ThreadPoolExecutor(2 * len(NODES)) as pool:
             started = time.monotonic()
             writers = [pool.submit(repeat, partial(write, node), has_ended) for node in NODES]
-            readers = [pool.submit(repeat, partial(lambda node, _: self.resolves("consul", node), node), has_ended) for node in NODES]
+            readers = [
+                pool.submit(repeat, partial(lambda node, _: self.resolves("consul", node), node), has_ended) for node in NODES
+            ]
             try:
                 yield
                 self.settle()
@@ -178,8 +180,10 @@ def test_deletion_of_all_pods_loses_nothing(release: Release, options: tuple[str
 
 def test_upgrade_keeps_the_quorum(release: Release, kubernetes: Kubernetes) -> None:
     kubernetes.add_tag(tag := f"{kubernetes.tag}-next")
+    sessions = {release.call("PUT", "/v1/session/create", node=node)["ID"] for node in NODES}
     with release.under_load("upgrade"):
         release.upgrade(image={"tag": tag}, servers={"onePerNode": False})
+    assert sessions == {session["ID"] for session in release.call("GET", "/v1/session/list")}, "no node has counted as failed"
     assert all(pod["spec"]["containers"][0]["image"].endswith(tag) for pod in release.namespace.pods(SERVERS).values())
 
 
@@ -202,7 +206,9 @@ def test_removed_node_leaves_the_catalog_and_returns(release: Release) -> None:
     started = time.monotonic()
     release.upgrade(clients={"affinity": affinity})
     remaining = {*NODES[:2], *release.namespace.wait_until_ready(3, SERVERS)}
-    wait_for(lambda: release.list_nodes() == remaining, "the node, and the servers that scaling has removed, to leave the catalog")
+    wait_for(
+        lambda: release.list_nodes() == remaining, "the node, and the servers that scaling has removed, to leave the catalog"
+    )
     print(f"\nremoved node: left the catalog after {time.monotonic() - started:.0f} s")
     release.upgrade(clients={"affinity": {"nodeAffinity": {}}})
     wait_for(lambda: release.resolves("last", NODES[0]), "the service to return")

@@ -215,6 +215,7 @@ class Agent:
         self.logs = logs
         self.rng = runtime.current().rng
         self.tasks = BackgroundTasks()
+        self.before_terminate: list[Callable[[], Awaitable[None]]] = []
         self._cleanup = AsyncExitStack()
         self._leaving = False
         self._features = EnabledFeatures(schema.features)

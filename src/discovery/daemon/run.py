@@ -6,9 +6,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import uvloop
@@ -135,12 +133,11 @@ class _Process:
     def _shut_down(self, name: str, graceful: bool) -> None:
         _log.info("Caught", extra=fields(signal=name))
         is_first, self._is_signalled = not self._is_signalled, True
-        server = self._agent.server if self._started.is_set() else None
         if is_first and graceful:
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
-        elif is_first and name == "terminated" and server is not None and server.before_terminate:
-            self._agent.tasks.spawn(stop_agent_on_failure(partial(self._exit_after, server.before_terminate)))
+        elif is_first and name == "terminated" and self._agent.before_terminate:
+            self._agent.tasks.spawn(stop_agent_on_failure(self._terminate))
         else:
             self._exit()
 
@@ -149,8 +146,8 @@ class _Process:
         # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
         self._agent.finish(0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1)
 
-    async def _exit_after(self, steps: Iterable[Callable[[], Awaitable[None]]]) -> None:
-        for step in steps:
+    async def _terminate(self) -> None:
+        for step in self._agent.before_terminate:
             await step()
         self._exit()
 

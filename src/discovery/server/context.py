@@ -204,8 +204,6 @@ class ServerContext(GroupContext):
     """Functions to call with the agent's new configuration."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
-    before_terminate: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """The same for a stop by SIGTERM, after which the server stays a member."""
     get_comparison: Callable[[], StateComparison] = StateComparison
     """Returns the last comparison of the servers' states. It is empty unless this server leads."""
     restart_without_log: Callable[[float], Awaitable[None]] | None = None

@@ -156,7 +156,7 @@ def test_single_server_is_ready_and_stops_at_once(servers: StatefulSet) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("absent_seconds", [1, 4, 10])
+@pytest.mark.parametrize("absent_seconds", [1, 4, 25])
 def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet, tmp_path: Path, absent_seconds: int) -> None:
     servers.install(3)
     servers.client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "192.0.2.1"})
@@ -164,10 +164,22 @@ def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet
     servers.client.signal(signal.SIGTERM)
     servers.client.wait()
     current_back_end().sleep(absent_seconds)
-    assert absent_seconds > 4 or servers.pods[0].agent.dns("web.service.consul").rr
+    assert servers.pods[0].agent.dns("web.service.consul").rr
     servers.client = Agent(tmp_path, "node", *CLIENT_FLAGS).start()
     until(lambda: passes_probe(servers.client), "the new agent to be ready", 3)
-    until(lambda: servers.client.dns("web.service.consul").rr, "the service to be in DNS", 10)
+    assert servers.client.dns("web.service.consul").rr
+    servers.check()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("number", "seconds"), [(signal.SIGTERM, 45), (signal.SIGKILL, 12)], ids=["stopped", "killed"])
+def test_services_of_a_client_that_does_not_return_leave_dns(servers: StatefulSet, number: signal.Signals, seconds: int) -> None:
+    servers.install(3)
+    server = servers.pods[0].agent
+    servers.client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "192.0.2.1"})
+    until(lambda: server.dns("web.service.consul").rr, "the service to be in DNS")
+    servers.client.signal(number)
+    until(lambda: not server.dns("web.service.consul").rr, "the service to leave DNS", seconds)
 
 
 @pytest.mark.parametrize("is_restarted", [True, pytest.param(False, marks=pytest.mark.long)])

@@ -1,6 +1,7 @@
 """Reconciliation of the catalog and the Raft configuration with the members of the gossip pool.
 
-- Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical.
+- Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical, after a
+  wait if they have announced a restart.
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
@@ -45,6 +46,7 @@ from discovery.model.server_members import (
     CONFIRMATION_TIME,
     FAILED,
     LEFT,
+    RESTART_TAG,
     SYNCED_TAG,
     Member,
     ServerMember,
@@ -72,6 +74,8 @@ _SILENT_SYNC_WAIT: Final = 8.0
 """The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
 _JOIN_WAIT: Final = 30.0
 """Seconds for which a node without a member stays healthy, so that a server can follow a restart of the others."""
+_RESTART_WAIT: Final = 30.0
+"""Seconds for which a failed member stays healthy if it has announced a restart."""
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
@@ -128,6 +132,8 @@ class Reconciler:
         """IDs of servers by their folded name. A client that takes over the name may replace the ID in the catalog."""
         self._returned: dict[str, tuple[int, float]] = {}
         """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
+        self._restarting_since: dict[str, float] = {}
+        """Times since when members that have announced a restart have failed, by name."""
         self._absent_since: dict[str, float] = {}
         """Times since when healthy nodes have had no member, by name."""
         self._limited_log = RateLimitedLog(log)
@@ -228,6 +234,8 @@ class Reconciler:
             return
         if (server := parse_server(member)) is not None:
             self._server_ids[fold(member.name)] = server.id
+        if member.status != FAILED:
+            self._restarting_since.pop(member.name, None)
         if member.status == ALIVE:
             await self._register_alive(member)
         elif member.status == FAILED:
@@ -390,6 +398,11 @@ class Reconciler:
         self._returned.pop(member.name, None)
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
+        now = runtime.monotonic()
+        if RESTART_TAG in member.tags and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
+            self.queue.postpone(member)
+            return
+        self._restarting_since.pop(member.name, None)
         await self._register_failure(member.name, member.tags.get("id", ""), member.address)
 
     async def _register_failure(self, name: str, node_id: str, address: str) -> None:
