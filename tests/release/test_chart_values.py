@@ -10,6 +10,7 @@ import yaml
 
 from discovery import __version__
 from discovery.cli.recommended import read_monitoring_files
+from tests.features.pods.stateful_set import CLIENT_FLAGS, SERVER_FLAGS
 from tests.transport.peers import find, needs
 
 from .builds import PACKAGING
@@ -206,6 +207,13 @@ def test_policies_allow_only_the_needed_connections(objects: dict[str, Any]) -> 
 def test_empty_lists_of_sources_open_nothing() -> None:
     objects = render({"networkPolicy": {"enabled": True, "applicationsFrom": []}})
     assert not any(list_open_ports(objects, role, source, {}) for role in ("server", "client") for source in ("shop", ""))
+
+
+def test_pods_have_the_flags_of_their_model() -> None:
+    objects = render({})
+    for kind, flags in (("StatefulSet", SERVER_FLAGS), ("DaemonSet", CLIENT_FLAGS)):
+        (workload,) = [item for item in objects.values() if item["kind"] == kind]
+        assert set(flags) <= set(workload["spec"]["template"]["spec"]["containers"][0]["args"])
 
 
 def test_scaling_replaces_no_pod() -> None:

@@ -35,7 +35,8 @@ class Release:
     def __init__(self, namespace: Namespace) -> None:
         self.namespace = namespace
         self._values: dict[str, dict[str, Any]] = {"image": {}, "servers": {"resources": {"requests": {"cpu": "100m"}}}}
-        self.upgrade()
+        # Waiting for the chart's three minutes would make the tests much longer.
+        self.upgrade(clients={"config": 'advertise_reconnect_timeout = "45s"'})
         secret = json.loads(namespace.kubectl("get", "secret", f"{RELEASE}-operator", "--output=json"))
         self._token = base64.b64decode(secret["data"]["management.token"]).decode().strip()
         self._address = namespace.kubectl("get", "service", RELEASE, "--output=jsonpath={.spec.clusterIP}")

@@ -19,9 +19,10 @@ from tests.cluster.virtual_agents import current_links
 
 PROBE_PORT: Final = 8510
 SERVICE: Final = "servers.test"
-COMMON_FLAGS: Final = (f"-retry-join={SERVICE}", "-retry-interval=5s", f"-hcl=pod {{ probe_port = {PROBE_PORT} }}")
-CLIENT_FLAGS: Final = (*COMMON_FLAGS, '-hcl=advertise_reconnect_timeout = "3m" leave_on_terminate = false')
-_SERVER_FLAGS: Final = (*COMMON_FLAGS, "-server", SHORT_TIMEOUTS, "-hcl=autopilot { min_quorum = 3 }")
+_COMMON_FLAGS: Final = ("-retry-interval=5s", f"-hcl=pod {{ probe_port = {PROBE_PORT} }}")
+CLIENT_FLAGS: Final = (*_COMMON_FLAGS, '-hcl=advertise_reconnect_timeout = "3m"')
+SERVER_FLAGS: Final = (*_COMMON_FLAGS, "-hcl=autopilot { min_quorum = 3 }")
+"""A test of the chart checks that its pods have these flags."""
 _START_SECONDS: Final = 3.0
 """Time from the end of a pod to the start of the next agent."""
 _look_up = socket.getaddrinfo
@@ -61,11 +62,14 @@ class StatefulSet:
         """Times before which pods are pending."""
         self.hidden: set[int] = set()
         """Pods that DNS does not list."""
-        self.client = Agent(folder, "node", *CLIENT_FLAGS)
+        self.client = self.create_client()
         self.acknowledged: list[str] = []
         self.longest_pause = 0.0
         self._written_at = math.inf
         self.now = current_back_end().now
+
+    def create_client(self) -> Agent:
+        return Agent(self._folder, "node", f"-retry-join={SERVICE}", "-hcl=leave_on_terminate = false", *CLIENT_FLAGS)
 
     def resolve(self, host: str, *arguments: Any, **keywords: Any) -> Any:
         hosts = (
@@ -111,7 +115,8 @@ class StatefulSet:
                 pod.failures = 0 if passes_probe(pod.agent) else pod.failures + 1
         for number in range(self.replicas):
             if number not in self.pods and self.starts_at.get(number, 0) <= self.now():
-                flags = *_SERVER_FLAGS, f"-bootstrap-expect={self.replicas}", *self.flags_of(number)
+                flags = ["-server", SHORT_TIMEOUTS, f"-retry-join={SERVICE}", f"-bootstrap-expect={self.replicas}"]
+                flags += *SERVER_FLAGS, *self.flags_of(number)
                 self.pods[number] = Pod(Agent(self._folder, f"server-{number}", *flags).start())
         self._write()
 

@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.agents import Agent, current_back_end, until
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 
-from .stateful_set import CLIENT_FLAGS, StatefulSet, passes_probe
+from .stateful_set import StatefulSet, passes_probe
 
 SERVERS = ["server-0", "server-1", "server-2"]
 
@@ -157,7 +157,7 @@ def test_single_server_is_ready_and_stops_at_once(servers: StatefulSet) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("absent_seconds", [1, 4, 25])
-def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet, tmp_path: Path, absent_seconds: int) -> None:
+def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet, absent_seconds: int) -> None:
     servers.install(3)
     servers.client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "192.0.2.1"})
     until(lambda: servers.client.dns("web.service.consul").rr, "the service to be in DNS")
@@ -165,7 +165,7 @@ def test_replaced_client_is_soon_ready_and_has_its_services(servers: StatefulSet
     servers.client.wait()
     current_back_end().sleep(absent_seconds)
     assert servers.pods[0].agent.dns("web.service.consul").rr
-    servers.client = Agent(tmp_path, "node", *CLIENT_FLAGS).start()
+    servers.client = servers.create_client().start()
     until(lambda: passes_probe(servers.client), "the new agent to be ready", 3)
     assert servers.client.dns("web.service.consul").rr
     servers.check()
@@ -183,7 +183,7 @@ def test_services_of_a_client_that_does_not_return_leave_dns(servers: StatefulSe
 
 
 @pytest.mark.parametrize("is_restarted", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_absent_node_leaves_the_catalog_and_registers_again(servers: StatefulSet, tmp_path: Path, is_restarted: bool) -> None:
+def test_absent_node_leaves_the_catalog_and_registers_again(servers: StatefulSet, is_restarted: bool) -> None:
     servers.install(1)
     server = servers.pods[0].agent
     servers.client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "192.0.2.1"})
@@ -197,5 +197,5 @@ def test_absent_node_leaves_the_catalog_and_registers_again(servers: StatefulSet
     assert list_nodes(server) == ["server-0"]
     current_links().heal_all()
     if is_restarted:
-        servers.client = Agent(tmp_path, "node", *CLIENT_FLAGS).start()
+        servers.client = servers.create_client().start()
     until(lambda: server.dns("web.service.consul").rr, "the service to return", 15)
