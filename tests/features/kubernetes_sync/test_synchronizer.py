@@ -148,6 +148,37 @@ async def test_second_cluster_needs_its_own_node(caplog: pytest.LogCaptureFixtur
     assert "was not registered for this Kubernetes cluster" in str(vars(caplog.records[0])) + str(vars(caplog.records[1]))
 
 
+@pytest.mark.parametrize("cause", ["new identity", "registration without metadata"])
+@in_virtual_time
+async def test_node_stays_in_use_when_its_mark_no_longer_matches(cause: str) -> None:
+    cluster, api, catalog = await start_with_one_pod()
+    if cause == "new identity":
+        # The API server creates this Service again after `kubectl delete services --all`.
+        cluster.apply(*Kubernetes("again").objects.values())
+    else:
+        catalog.store.apply([c.Register(r.RegisterRequest(node="k8s-sync", address="127.0.0.1"), "")])
+    await asyncio.sleep(SETTLED_SECONDS)
+    catalog.stop(catalog.tasks[0])
+    catalog.start(api)
+    cluster.apply(endpoints("web", ["10.1.0.2"]))
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-shop 10.1.0.2"}
+
+
+@pytest.mark.parametrize("taker", ["agent", "new node", "other cluster"])
+@in_virtual_time
+async def test_node_that_something_else_has_taken_is_left_alone(taker: str) -> None:
+    cluster, _, catalog = await start_with_one_pod()
+    if taker == "new node":
+        catalog.deregister()
+    node_id = "11111111-2222-3333-4444-555555555555" if taker == "agent" else ""
+    meta = {"external-k8s-cluster": "second"} if taker == "other cluster" else None
+    catalog.store.apply([c.Register(r.RegisterRequest(node="k8s-sync", id=node_id, address="10.9.0.1", node_meta=meta), "")])
+    cluster.apply(endpoints("web", ["10.1.0.2"]))
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert "web-shop 10.1.0.2" not in catalog.read()
+
+
 @in_virtual_time
 async def test_name_of_a_machine_is_used_only_when_it_is_free() -> None:
     cluster, _, catalog = await start_with_one_pod()

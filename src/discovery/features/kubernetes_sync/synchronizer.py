@@ -73,6 +73,8 @@ class Synchronizer:
         self._wanted: dict[Key, Wanted] = {}
         self._admission = Admission({}, set(), {})
         self._node: Node | None = None
+        self._own_marks: set[str | int] = set()
+        """Cluster IDs and create indexes with which the node has been ours."""
         self._stored: dict[Key, dict[str, NodeService]] = {}
         """Our instances in the catalog, by Service and ID."""
         self._other_ids: set[str] = set()
@@ -147,7 +149,10 @@ class Synchronizer:
         """Bring the catalog up to date. Raises `DiscoveryError` and `_Conflict`."""
         if not self._mirror.services:
             await self._refresh_mirror()
-        self._require_own_node()
+        node = self._require_own_node()
+        if self._node and node != self._node:
+            # The next start must recognize the node, also if no instance changes until then.
+            await self._write([])
         if was_read:
             await self._read_names()
         writes = await self._plan()
@@ -175,18 +180,22 @@ class Synchronizer:
         self._changed_by_others.clear()
 
     def _require_own_node(self) -> Node:
-        """Return the node, with the index 0 if it is new. Raises `RequestFailed` if it belongs to something else."""
+        """Return the node as it should be, with the index 0 if it is new. Raises `RequestFailed` if it is not ours."""
         name, identity = self._settings.node_name, self._mirror.services.get(_CLUSTER_SERVICE)
         if identity is None:
             raise RequestFailed(f"the Service {_CLUSTER_SERVICE}, which identifies the Kubernetes cluster, does not exist")
         meta = {EXTERNAL_SOURCE: SOURCE, _CLUSTER_META: identity.metadata.uid}
         node = self._node or Node(node=name, address="127.0.0.1", meta=meta)
-        if (node.meta or {}).get(_CLUSTER_META) != identity.metadata.uid:
+        # The UID changes after `kubectl delete services --all`, and a registration by hand can erase the node's metadata.
+        self._own_marks.add(identity.metadata.uid)
+        mark = (node.meta or {}).get(_CLUSTER_META, None if node.id else node.create_index)
+        if mark not in self._own_marks:
             raise RequestFailed(
                 f"the node {name} was not registered for this Kubernetes cluster. Set another kubernetes_sync.node_name, "
                 "or deregister the node if it is no longer in use"
             )
-        return node
+        self._own_marks.add(node.create_index)
+        return replace(node, meta=(node.meta or {}) | meta)
 
     def _is_registered(self, key: Key) -> bool:
         name = fold(self._wanted[key].name)
@@ -220,7 +229,7 @@ class Synchronizer:
 
     async def _write(self, writes: list[_Write]) -> None:
         """Apply the writes in one transaction, without those that the servers refuse."""
-        while writes:
+        while True:
             node = self._require_own_node()
             # The first operation creates the node, or makes sure that it is still ours.
             ops = [r.TxnOp(node=r.TxnNodeOp("cas", node))]
@@ -236,10 +245,14 @@ class Synchronizer:
                 raise RequestFailed(f"{errors[0]}. The token needs write access to the node {node.node}")
             self._errors |= {writes[number - 1].owner: f"the servers refused a change: {text}" for number, text in errors.items()}
             writes = [write for number, write in enumerate(writes, 1) if number not in errors]
+            if not writes:
+                return
 
     def _record(self, writes: list[_Write], results: list[r.TxnResult]) -> None:
         written = {result.service.id: result.service for result in results if result.service}
         self._node = next((result.node for result in results if result.node), self._node)
+        if self._node:
+            self._own_marks.add(self._node.create_index)
         for owner, verb, instance in writes:
             if verb == "cas" and instance.id in written:
                 self._stored.setdefault(owner, {})[instance.id] = written[instance.id]
