@@ -153,6 +153,16 @@ def test_addresses_by_type(spec: dict[str, Any], settings: dict[str, Any], expec
     assert not build(manifest, endpoints("web", [endpoint("10.1.0.1", ready=False)]), **settings).instances
 
 
+@pytest.mark.parametrize(
+    ("families", "address"), [(["IPv4"], "192.168.0.1"), (["IPv6"], "2001:db8::1"), (["IPv6", "IPv4"], "2001:db8::1")]
+)
+def test_node_port_has_an_address_in_a_family_of_the_service(families: list[str], address: str) -> None:
+    manifest = msgspec.convert(service("web", type="NodePort", ports=TWO_PORTS, ipFamilies=families), Service)
+    pods = msgspec.convert(endpoints("web", ["fd00::1" if families[0] == "IPv6" else "10.1.0.1"]), EndpointSlice)
+    host = msgspec.convert(node("node1", InternalIP="192.168.0.1", ExternalIP="2001:db8::1"), Node)
+    assert list_addresses(build_wanted(manifest, [pods], {host.key: host}, KubernetesSync())) == [f"{address}:30080"]
+
+
 def test_generated_services_yield_valid_instances_in_any_order_of_slices() -> None:
     rng, count = random.Random(1), 0
     texts = ["", "true", "http", "admin", "default", "80", "65536", "-1", "a,b\\", "consul-x", "ä", "٣", "'): ", "x" * 600]

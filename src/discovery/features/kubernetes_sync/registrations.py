@@ -229,13 +229,20 @@ def _list_targets(
         ports = {port.name or "": port.node_port for port in spec.ports if port.node_port}
         for endpoint in (pod.endpoint for pod in pods):
             known = node.status.addresses if (node := nodes.get(Key("", endpoint.node_name))) else ()
+            # A node port is open only in the IP families of its Service.
+            known = [each for each in known if not spec.ip_families or _find_family(each.address) in spec.ip_families]
             found = (each.address for kind in address_types for each in known if each.type == kind and _is_usable(each.address))
             if address := next(found, ""):
                 yield _Target([address], ports, Endpoint(node_name=endpoint.node_name, zone=endpoint.zone))
             else:
-                problems.append(f"endpoints left out: their node has no {' or '.join(address_types)}, see node_port_address")
+                missing = f"{' or '.join(address_types)} in an IP family of the Service"
+                problems.append(f"endpoints left out: their node has no {missing}, see node_port_address")
     else:
         yield from pods
+
+
+def _find_family(address: str) -> str:
+    return "IPv6" if ":" in address else "IPv4"
 
 
 def _is_usable(address: str) -> bool:
