@@ -221,6 +221,16 @@ async def test_instances_of_others_on_the_node_stay_and_block_nothing() -> None:
 
 
 @in_virtual_time
+async def test_name_of_another_instance_on_the_node_is_not_used() -> None:
+    cluster, _, catalog = await start_with_one_pod()
+    catalog.register("k8s-sync", "db")
+    await asyncio.sleep(READ_SECONDS)
+    cluster.apply(service("db", {"service-name": "db"}), endpoints("db", ["10.1.0.2"]))
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-shop 10.1.0.1", "db 192.168.9.9"}
+
+
+@in_virtual_time
 async def test_node_port_follows_the_address_of_its_node() -> None:
     cluster, _, catalog = await start_with_one_pod()
     cluster.apply(service("web", type="NodePort", ports=[{"name": "http", "port": 80, "nodePort": 30080}]))

@@ -77,8 +77,8 @@ class Synchronizer:
         """Cluster IDs and create indexes with which the node has been ours."""
         self._stored: dict[Key, dict[str, NodeService]] = {}
         """Our instances in the catalog, by Service and ID."""
-        self._other_ids: set[str] = set()
-        """Folded IDs of the other instances on our node."""
+        self._other_ids: dict[str, str] = {}
+        """Names of the other instances on our node, by ID. Both are folded."""
         self._foreign: set[str] | None = None
         self._pending: set[Key] = set()
         """Services whose instances may differ from the stored ones."""
@@ -121,20 +121,20 @@ class Synchronizer:
         request = r.NodeSpecificRequest(node=self._settings.node_name, require_consistent=True, **self._options)
         found = (await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)).node_services
         stored: dict[Key, dict[str, NodeService]] = {}
-        other_ids = set()
+        other_ids = {}
         async for batch in in_batches(found.services or ()):
             for instance in batch:
                 if owner := find_owner(instance):
                     stored.setdefault(owner, {})[instance.id] = instance
                 else:
-                    other_ids.add(fold(instance.id))
+                    other_ids[fold(instance.id)] = fold(instance.service)
         changed = {key for key in stored.keys() | self._stored.keys() if stored.get(key, {}) != self._stored.get(key, {})}
         self._node, self._stored, self._other_ids = found.node, stored, other_ids
         self._changed_by_others |= changed
         self._pending |= changed | self._errors.keys()
 
     async def _read_names(self) -> None:
-        """Find the names that instances on other nodes have."""
+        """Find the names that the instances of others have."""
         reply = await self._delegate.call(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(**self._options))
         own = fold(self._settings.node_name)
         foreign = {
@@ -143,7 +143,7 @@ class Synchronizer:
             for summary in batch
             if any(fold(node) != own for node in summary.nodes or ())
         }
-        self._foreign = None if reply.results_filtered_by_acls else foreign
+        self._foreign = None if reply.results_filtered_by_acls else foreign.union(self._other_ids.values())
 
     async def _reconcile(self, *, was_read: bool) -> None:
         """Bring the catalog up to date. Raises `DiscoveryError` and `_Conflict`."""
