@@ -219,7 +219,7 @@ def test_name_belongs_to_one_namespace(arguments: dict[str, Any], refused: set[K
     assert (admission.refused, set(admission.problems)) == (refused, refused | noticed)
 
 
-@pytest.mark.parametrize("key", ["node_name", "node_port_address"])
+@pytest.mark.parametrize("key", ["node_name", "node_port_address", "service_prefix"])
 def test_invalid_setting_stops_the_start(key: str) -> None:
     with pytest.raises(ConfigError, match=f"kubernetes_sync.{key} must"):
         load_options(f'kubernetes_sync {{ {key} = "a b" }}')
