@@ -102,6 +102,15 @@ def test_bad_annotation_is_named(annotation: str, value: str, is_registered: boo
     assert wanted.instances == (build(service("web"), ONE_POD).instances if is_registered else {})
 
 
+@pytest.mark.parametrize(
+    ("manifest", "is_named"),
+    [(service("w" * 58), False), (service("w" * 59), True), (service("w", {"service-name": "a.b"}), True)],
+)
+def test_name_that_dns_cannot_find_is_registered_with_a_warning(manifest: Manifest, is_named: bool) -> None:
+    wanted = build(manifest, ONE_POD)
+    assert (len(wanted.instances), "DNS" in "".join(wanted.problems)) == (1, is_named)
+
+
 @pytest.mark.parametrize(("choice", "port"), [("", 8080), ("admin", 9090), ("9090", 9090), ("1234", 1234)])
 def test_port_does_not_depend_on_the_order_in_the_slice(choice: str, port: int) -> None:
     part = endpoints("web", ["10.1.0.1"], ports={"admin": 9090, "http": 8080})

@@ -39,6 +39,7 @@ _NAMESPACE: Final = f"{_OWN_PREFIX}ns"
 _SERVICE: Final = f"{_OWN_PREFIX}service"
 _ENDPOINT_KEYS: Final = tuple(_OWN_PREFIX + name for name in ("ref-kind", "ref-name", "node-name", "topology-zone"))
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
+_MAX_LABEL_LENGTH: Final = 63
 _MAX_TAGS_LENGTH: Final = 4096
 """Each instance has a copy of the tags, and an annotation may have 256 KiB."""
 
@@ -95,6 +96,9 @@ def build_wanted(
         return _refuse("service-port", f"a number up to {MAX_PORT}, or the name of a port of the Service")
 
     problems: list[str] = []
+    if "." in name or len(name) > _MAX_LABEL_LENGTH:
+        expected = f"at most {_MAX_LABEL_LENGTH} characters without a dot"
+        problems.append(f"DNS cannot find the name {name}: set the annotation {ANNOTATION_PREFIX}service-name to {expected}")
     tags, weights, meta = _read_tags(service, problems), _read_weights(service, problems), _build_meta(service, problems)
     instances: dict[str, NodeService] = {}
     for target in _list_targets(service, slices, nodes, settings, problems):
