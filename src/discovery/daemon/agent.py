@@ -216,6 +216,7 @@ class Agent:
         self.rng = runtime.current().rng
         self.tasks = BackgroundTasks()
         self.before_terminate: list[Callable[[], Awaitable[None]]] = []
+        self.readiness_checks: list[Callable[[], str]] = []
         self._cleanup = AsyncExitStack()
         self._leaving = False
         self._features = EnabledFeatures(schema.features)

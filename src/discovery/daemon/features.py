@@ -65,6 +65,8 @@ class AgentContext(Protocol):
     """Tasks that are cancelled before any part of the agent stops."""
     before_terminate: list[Callable[[], Awaitable[None]]]
     """Functions to await after SIGTERM if the agent stays a member, while it still works. Each limits its own time."""
+    readiness_checks: list[Callable[[], str]]
+    """Functions that return why a feature does not do its work, or an empty text."""
 
     def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
         """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""

@@ -9,6 +9,7 @@ from discovery.features.kubernetes_sync import agent as feature
 from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.docs.pages import DOCS
+from tests.features.pods.stateful_set import PROBE_PORT, passes_probe
 
 from .manifests import FakeApi, Kubernetes, endpoints, service
 
@@ -43,11 +44,16 @@ def test_catalog_follows_through_revocation_election_and_restore(tmp_path: Path,
     kubernetes.apply(service("web"), endpoints("web", ["10.1.0.1"]))
     cluster = Cluster(tmp_path, 3, clients=1, flags=[ACL, METRICS])
     (client,) = cluster.clients
-    client.flags += (f'-hcl=kubernetes_sync {{ enabled = true token_file = "{token}" }}',)
+    client.flags += (
+        f'-hcl=kubernetes_sync {{ enabled = true token_file = "{token}" }}',
+        f"-hcl=pod {{ probe_port = {PROBE_PORT} }}",
+    )
     with run_virtual_agents(1), running(cluster):
         until(lambda: "cannot read kubernetes_sync.token_file" in client.log(), "the warning about the token")
+        assert not passes_probe(client)
         accessor = create_token(client, token, "first", RULES)
         wait_for(client, "web-shop", "10.1.0.1")
+        until(lambda: passes_probe(client), "the pod to be ready")
         snapshot = client.http("GET", "/v1/snapshot")
 
         cluster.leader().kill()
@@ -61,10 +67,12 @@ def test_catalog_follows_through_revocation_election_and_restore(tmp_path: Path,
         kubernetes.apply(endpoints("web", ["10.1.0.3"]))
         until(lambda: re.search("cannot update the services.*ACL not found", client.log()), "the warning about the revocation")
         until(lambda: read_metric(client, "failing_seconds") > 1, "the metric of the failure")
+        until(lambda: not passes_probe(client), "the pod to show the failure", 20)
         create_token(client, token, "second", RULES + 'service "db-shop" { policy = "read" }')
         kubernetes.apply(service("db"), endpoints("db", ["10.1.0.4"]), service("cache"), endpoints("cache", ["10.1.0.5"]))
         wait_for(client, "web-shop", "10.1.0.3")
         wait_for(client, "cache-shop", "10.1.0.5")
+        until(lambda: passes_probe(client), "the pod to be ready again")
         until(lambda: re.search("shop/db.*Permission denied", client.log()), "the warning about the refused service")
         assert [read_metric(client, name) for name in ("instances", "problems", "failing_seconds")] == [2, 1, 0]
 

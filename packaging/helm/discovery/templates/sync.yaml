@@ -33,8 +33,7 @@ kind: Deployment
 metadata:
   {{- include "discovery.metadata" $agent | nindent 2 }}
 spec:
-  # Two pods may work at once, so the old one continues while the new one reads the catalog.
-  minReadySeconds: 10
+  # Two pods may work at once, so the old one continues until the new one has synchronized the catalog.
   selector:
     matchLabels:
       {{- include "discovery.selector" $agent | nindent 6 }}

@@ -23,8 +23,10 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     if not agent.is_standby:
         mirror = Mirror(partial(connect, settings.kubeconfig), with_nodes=bool(NODE_ADDRESS_TYPES[settings.node_port_address]))
         read_token = partial(_read_token, agent, settings.token_file)
+        synchronizer = Synchronizer(mirror, agent.delegate, settings, options.datacenter, read_token, agent.metrics)
         agent.start_task(mirror.run)
-        agent.start_task(Synchronizer(mirror, agent.delegate, settings, options.datacenter, read_token, agent.metrics).run)
+        agent.start_task(synchronizer.run)
+        agent.readiness_checks.append(synchronizer.explain_unready)
     yield
 
 

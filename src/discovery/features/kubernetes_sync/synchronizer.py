@@ -33,6 +33,8 @@ READ_SECONDS: Final = 30.0
 """Time between two reads of the catalog. A blocking query would return all instances after each of our own writes."""
 _PAUSE_SECONDS: Final = 0.05
 """Time after a round in which changes accumulate."""
+_UNREADY_SECONDS: Final = 10.0
+"""Duration of a failure from which the pod is not ready. An election is shorter."""
 _MAX_OPERATIONS: Final = 127
 _MAX_BYTES: Final = 256 * 1024
 _CLUSTER_META: Final = "external-k8s-cluster"
@@ -91,7 +93,16 @@ class Synchronizer:
         self._writes = metrics.counter(WRITES)
         metrics.gauge(INSTANCES).read = lambda: float(self._count_instances())
         metrics.gauge(PROBLEMS).read = lambda: float(len(self._problems))
-        metrics.gauge(FAILING_SECONDS).read = lambda: max(mirror.outage.seconds, self._outage.seconds)
+        metrics.gauge(FAILING_SECONDS).read = self._measure_failure
+
+    def _measure_failure(self) -> float:
+        return max(self._mirror.outage.seconds, self._outage.seconds)
+
+    def explain_unready(self) -> str:
+        """Return why the catalog may be out of date, or an empty text."""
+        if not self._is_started:
+            return "the services of Kubernetes are not synchronized yet"
+        return "the synchronization of Kubernetes' services fails" if self._measure_failure() >= _UNREADY_SECONDS else ""
 
     def _count_instances(self) -> int:
         return sum(map(len, self._stored.values()))

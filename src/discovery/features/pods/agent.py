@@ -68,6 +68,9 @@ class _Probe(asyncio.Protocol):
 
 
 async def _explain_unready_client(agent: AgentContext) -> str:
+    for check in agent.readiness_checks:
+        if reason := check():
+            return reason
     try:
         leader = await agent.mode.call_unmetered(methods.STATUS_LEADER, DCSpecificRequest(datacenter=agent.options.datacenter))
     except DiscoveryError as error:
