@@ -49,8 +49,8 @@ ALL_VALUES: dict[str, Any] = {
 METRICS = {"labels": {"release": "stack"}, "podMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}}
 
 
-def run_template(*flags: str, text: str = "") -> subprocess.CompletedProcess[str]:
-    command = [str(find("helm")), "template", "discovery", str(CHART), "--namespace=discovery", *flags]
+def run_template(*flags: str, text: str = "", release: str = "discovery") -> subprocess.CompletedProcess[str]:
+    command = [str(find("helm")), "template", release, str(CHART), "--namespace=discovery", *flags]
     return subprocess.run(command, input=text, capture_output=True, text=True, check=False)
 
 
@@ -103,6 +103,20 @@ def test_error_names_the_bad_value(values: str, advice: str) -> None:
     done = run_template("--set", values)
     assert done.returncode != 0
     assert advice in done.stderr
+
+
+@needs("helm")
+@pytest.mark.parametrize("release", ["1st", "my.release", "a" * 46])
+def test_name_that_kubernetes_cannot_use_is_refused(release: str) -> None:
+    assert "Choose another name for the release" in run_template(release=release).stderr
+
+
+@needs("helm")
+def test_longest_name_fits_all_objects() -> None:
+    limits = {"StatefulSet": 52, "CronJob": 52, "Job": 63, "Service": 63}
+    items = [item for item in yaml.safe_load_all(run_template("--set=sync.enabled=true", release="a" * 45).stdout) if item]
+    assert {item["kind"] for item in items} >= set(limits)
+    assert all(len(item["metadata"]["name"]) <= limits.get(item["kind"], 253) for item in items)
 
 
 @needs("helm")

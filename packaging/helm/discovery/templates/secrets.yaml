@@ -64,7 +64,7 @@ spec:
     {{- include "discovery.jobPod" $job | nindent 4 }}
 {{- else }}
 kind: CronJob
-metadata: {{ merge (dict "name" (printf "%s-renew" (trunc 46 $release | trimSuffix "."))) $metadata | toJson }}
+metadata: {{ toJson $metadata }}
 spec:
   schedule: "17 3 * * 1"
   concurrencyPolicy: Replace

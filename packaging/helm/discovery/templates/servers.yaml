@@ -1,6 +1,10 @@
 {{- $agent := dict "top" . "role" "server" }}
 {{- $values := .Values.servers }}
 {{- $backups := $values.backups }}
+{{- /* The name is that of a Service. Kubernetes accepts a StatefulSet with more than 52 characters, but creates no pods for it. */}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" .Release.Name) }}
+{{- fail "Choose another name for the release. It must begin with a letter, and have no dot and at most 45 characters." }}
+{{- end }}
 {{- if and $backups.storage.enabled $backups.existingClaim }}
 {{- fail "Backups have one volume. Set either servers.backups.storage.enabled or servers.backups.existingClaim." }}
 {{- end }}

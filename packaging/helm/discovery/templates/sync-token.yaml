@@ -5,8 +5,8 @@
 {{- $_ := set $job "secrets" (dict "server" $server "tls" (printf "%s-tls" $server) "sync" (printf "%s-sync-token" .Release.Name)) }}
 {{- $pod := include "discovery.jobPod" $job }}
 {{- /* A Job cannot be changed, so each revision has its own. A hook would make Helm wait for the servers. */}}
-{{- $suffix := print $pod .Release.Revision | sha256sum | trunc 8 }}
-{{- $_ := set $job "name" (printf "%s-sync-token-%s" (trunc 43 .Release.Name) $suffix) -}}
+{{- $suffix := print $pod .Release.Revision | sha256sum | trunc 6 }}
+{{- $_ := set $job "name" (printf "%s-sync-token-%s" .Release.Name $suffix) -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
