@@ -18,7 +18,7 @@ secrets:
   datacenter: dc1
   # Whether a weekly Job renews the certificates in these secrets.
   renew: true
-  # Resources of the Jobs.
+  # Resources of the Jobs. They have the nodeSelector, nodeAffinity and tolerations of the servers.
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 

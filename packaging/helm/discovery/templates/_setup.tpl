@@ -13,6 +13,7 @@ spec:
   restartPolicy: Never
   nodeSelector: {{ toJson $values.servers.nodeSelector }}
   tolerations: {{ toJson $values.servers.tolerations }}
+  affinity: {{ pick ($values.servers.affinity | default dict) "nodeAffinity" | toJson }}
   {{- with $values.image.pullSecrets }}
   imagePullSecrets:
     {{- range . }}
