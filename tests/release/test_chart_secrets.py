@@ -173,6 +173,7 @@ def test_upgrade_of_the_earlier_chart_keeps_its_secrets(release: Release, tmp_pa
     assert release.read_secrets() == before | {"installation": {"id": b"upgraded"}}
     release.delete_secrets("client")
     assert "The secret d-client is missing" in release.read_refusal()
+    assert "The secret d-client is missing" in release.read_refusal("--set=clients.enabled=false,sync.enabled=true")
 
 
 def test_named_secrets_may_appear_later(release: Release) -> None:

@@ -9,7 +9,8 @@
 {{- $_ := set $env "HAS_OWN_SECRETS" (not (empty (or .Values.servers.secret .Values.clients.secret))) }}
 {{- $_ := set $env "HAS_SYNC" (not (empty (.Values.sync).enabled)) }}
 {{- $required := printf "%s %s-tls" $server $server }}
-{{- $_ := set $env "REQUIRED_SECRETS" (.Values.clients.enabled | ternary (printf "%s %s %s-tls" $required $client $client) $required) }}
+{{- $needsClient := or .Values.clients.enabled (and .Values.sync.enabled (not .Values.sync.secret)) }}
+{{- $_ := set $env "REQUIRED_SECRETS" ($needsClient | ternary (printf "%s %s %s-tls" $required $client $client) $required) }}
 {{- /* Without the label "instance", because Argo CD would take the secrets for objects of the release and prune them. */}}
 {{- $labels := dict "app.kubernetes.io/name" "discovery" "app.kubernetes.io/part-of" $release }}
 {{- $_ := set $env "LABELS" (merge $labels (.Values.commonLabels | default dict) | toJson) }}
