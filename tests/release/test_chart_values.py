@@ -166,6 +166,7 @@ def test_agent_gets_no_token_for_the_zones(objects: dict[str, Any]) -> None:
     (rule,) = objects["ClusterRole/discovery-zones:discovery:discovery"]["rules"]
     assert rule == {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}
     assert not pod["automountServiceAccountToken"]
+    assert "--header @-" in pod["initContainers"][0]["command"][-1], "all users of a node can read the arguments of curl"
     assert "kubernetes-api" not in [mount["name"] for mount in pod["containers"][0]["volumeMounts"]]
     assert pod["topologySpreadConstraints"][0]["whenUnsatisfiable"] == "DoNotSchedule"
 

@@ -9,8 +9,8 @@ command:
   - |
     host=$KUBERNETES_SERVICE_HOST
     case $host in *:*) host="[$host]" ;; esac
-    node=$(curl --fail --silent --show-error --noproxy '*' --max-time 10 --retry 5 --retry-connrefused --cacert /api/ca.crt \
-      --header "Authorization: Bearer $(cat /api/token)" "https://$host:$KUBERNETES_SERVICE_PORT/api/v1/nodes/$NODE") ||
+    node=$(sed 's/^/Authorization: Bearer /' /api/token | curl --header @- --fail --silent --show-error --noproxy '*' \
+      --max-time 10 --retry 5 --retry-connrefused --cacert /api/ca.crt "https://$host:$KUBERNETES_SERVICE_PORT/api/v1/nodes/$NODE") ||
       { echo "Cannot read the node $NODE from Kubernetes. The server needs its zone for servers.zones.redundancy."; exit 1; }
     printf %s "$node" | jq -e '.metadata.labels[env.LABEL] | select(length > 0) | {node_meta: {zone: .}}' >/tmp/zone.json ||
       { echo "The node $NODE has no zone in its label $LABEL. Set that label, or change servers.zones.label."; exit 1; }
