@@ -54,7 +54,9 @@ class Release:
         before = self.read_secrets()
         assert self.helm("upgrade", "--install", "d", CHART, *arguments).returncode != 0
         assert self.read_secrets() == before
-        return (self.folder / "hook.log").read_text()
+        output = (self.folder / "hook.log").read_text()
+        assert "helm upgrade --install" in output, "the failed release keeps its name, so helm install cannot be repeated"
+        return output
 
     def read_secrets(self) -> dict[str, dict[str, bytes]]:
         items = self.api.call("GET", f"{self.path}/secrets?fieldSelector=type=Opaque")["items"]

@@ -14,7 +14,7 @@ declare -A tls_secrets=(
 
 # The Job does not try again after this exit code.
 refuse() {
-    echo "$* Nothing was changed. See \"Uninstall\" in docs/kubernetes.md." >&2
+    echo "$* Nothing was changed. To continue, run \"helm upgrade --install\". See \"Uninstall\" in docs/kubernetes.md." >&2
     exit 3
 }
 
@@ -134,7 +134,7 @@ if [[ $1 == setup ]]; then
     claims=$(jq -r '[.items[].metadata | select(.deletionTimestamp | not).name] | join(" ")' response)
     # Servers run for up to a minute after "helm uninstall", and new ones would get the data from them.
     if [[ $claims != *"data-$RELEASE-server-"* && $(jq '[.items[].metadata.deletionTimestamp] | any' response) == true ]]; then
-        refuse "The volumes of an earlier cluster are still being deleted. Wait until its pods have ended, and try again."
+        refuse "The volumes of an earlier cluster are still being deleted. Wait until its pods have ended."
     fi
     if [[ $HAS_OWN_SECRETS == false ]]; then
         [[ $has_authority ]] || create_authority
