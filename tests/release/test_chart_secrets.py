@@ -178,6 +178,13 @@ def test_upgrade_of_the_earlier_chart_keeps_its_secrets(release: Release, tmp_pa
     assert "The secret d-client is missing" in release.read_refusal("--set=clients.enabled=false,sync.enabled=true")
 
 
+def test_three_servers_on_a_laptop_can_be_replaced_by_one(release: Release) -> None:
+    release.install()
+    assert "uninstall the release" in release.helm("upgrade", "d", CHART, "--set=servers.replicas=1").stderr
+    release.uninstall()
+    release.install("--set=servers.replicas=1")
+
+
 def test_named_secrets_may_appear_later(release: Release) -> None:
     release.install("--set=servers.secret=own")
     assert list(release.read_secrets()) == ["installation"]
