@@ -26,6 +26,7 @@ servers:
   # 3 tolerate one failure, and 5 tolerate two. 1 is for a laptop, and 6 for redundancy zones.
   replicas: 3
   # Secret with the folder that "discovery init" wrote for the servers. Default: RELEASE-server.
+  # A second secret, whose name has the suffix "-tls", contains its subfolder "tls". The same holds for the other agents.
   secret: ""
   # Further settings in HCL. They override those in the secret. Put tokens and keys into the secret, not here.
   config: ""
