@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.server.replication.replica import Replica
 from tests.cluster.agents import Agent, current_back_end, until
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 
@@ -55,6 +56,20 @@ def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_a_second_signa
     assert 1 in servers.pods
     last.signal(signal.SIGTERM)
     last.wait(5)
+
+
+@pytest.mark.long
+def test_needed_follower_delays_its_stop_although_it_lags(servers: StatefulSet, monkeypatch: pytest.MonkeyPatch) -> None:
+    servers.install(3)
+    peers = servers.client.http("GET", "/v1/operator/raft/configuration")["Servers"]
+    followers = [int(peer["Node"][-1]) for peer in peers if not peer["Leader"]]
+    servers.delete(followers[0], force=True)
+    servers.starts_at[followers[0]] = servers.now() + 15
+    with monkeypatch.context() as patch:
+        patch.setattr(Replica, "count_trailing_entries", lambda *_: 1000)
+        servers.delete(followers[1])
+        servers.run_until(lambda: servers.now() >= servers.starts_at[followers[0]] - 5, 15)
+    servers.check()
 
 
 @pytest.mark.parametrize("replicas", [3, pytest.param(5, marks=pytest.mark.long)])

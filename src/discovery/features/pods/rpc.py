@@ -104,11 +104,9 @@ class ServerPod:
             return ""
         if (quorum := await self._read_quorum()) is None:
             return _NO_LEADER
-        working = quorum.list_current_voters()
-        if self._id not in working:
-            return ""
+        # This also holds for a server that lags, because the leader may have no majority without it.
         self._is_stopping = True
-        replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in working))
+        replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in quorum.list_current_voters()))
         staying = [reply.id for reply in replies if reply and not reply.is_stopping]
         return "" if quorum.is_majority(staying) else "the other voters that work are no majority"
 
