@@ -214,3 +214,18 @@ def test_absent_node_leaves_the_catalog_and_registers_again(servers: StatefulSet
     if is_restarted:
         servers.client = servers.create_client().start()
     until(lambda: server.dns("web.service.consul").rr, "the service to return", 15)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_server", [False, True])
+def test_absent_node_keeps_its_lock_until_the_session_ends(servers: StatefulSet, is_server: bool) -> None:
+    servers.install(4 if is_server else 1)
+    agent, observer = servers.pods[3].agent if is_server else servers.client, servers.pods[0].agent
+    session = agent.http("PUT", "/v1/session/create", {"TTL": "5m", "NodeChecks": []})["ID"]
+    assert agent.http("PUT", f"/v1/kv/lock?acquire={session}", b"")
+    agent.kill()
+    current_back_end().sleep(240)
+    assert observer.http("GET", "/v1/kv/lock")[0].get("Session") == session
+    observer.http("PUT", f"/v1/session/destroy/{session}")
+    current_back_end().sleep(65)
+    assert agent.name not in list_nodes(observer)

@@ -15,6 +15,7 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.requests import DCSpecificRequest
 from discovery.model.server_members import FAILED, RESTART_TAG, find_servers
 from discovery.server.context import ServerContext
+from discovery.server.leader.reconcile import has_ttl_session
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -92,7 +93,7 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
         absent = {
             each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers
         }
-        for name in sorted(absent & previous):
+        for name in sorted(each for each in absent & previous if not has_ttl_session(server.store, each)):
             _log.info("marking server as left, it has failed and is no longer in Raft", extra=fields(server=name))
             agent.gossip.lan.force_leave(name)
         previous = absent

@@ -5,8 +5,8 @@
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
-- Members that left or were reaped are deregistered. So are nodes that this leader has never seen as members, but only when they
-  have no session that depends on a TTL instead of `serfHealth`.
+- Members that left are deregistered. So are failed members that were reaped, and nodes that this leader has never seen as
+  members, but only when they have no session that depends on a TTL instead of `serfHealth`.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
@@ -79,6 +79,11 @@ _RESTART_WAIT: Final = 30.0
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
+
+
+def has_ttl_session(store: StateStore, node: str) -> bool:
+    """Return whether a node has a session that outlasts the failure of its agent, and that a program expects to last its TTL."""
+    return any(parse_ttl(each) > 0 and SERF_CHECK_ID not in check_ids(each) for each in store.sessions.list_for_node(node).value)
 
 
 class Reconciler:
@@ -179,8 +184,7 @@ class Reconciler:
 
         It may only have failed: gossip does not tell a server about members that had failed before it started.
         """
-        sessions = self._store.sessions.list_for_node(node.node).value
-        if not any(parse_ttl(each) > 0 and SERF_CHECK_ID not in check_ids(each) for each in sessions):
+        if not has_ttl_session(self._store, node.node):
             self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
             await self._deregister_node(node.node)
             return
@@ -432,7 +436,10 @@ class Reconciler:
         is_kept = self._keeps_server(member.status)
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
-        if self._owns_node(member):
+        if member.status == FAILED and has_ttl_session(self._store, member.name):
+            # `reconcile_all` deregisters the node when these sessions have ended.
+            await self._mark_failed(member)
+        elif self._owns_node(member):
             self._log.info("deregistering member", extra=fields(member=member.name, reason=reason))
             await self._deregister_node(member.name)
             self.queue.postpone(member, DRAIN_TIME)
