@@ -616,6 +616,9 @@ class Serf:
         member.status_ltime = intent.l_time
         if member.status is MemberStatus.ALIVE:
             member.status = MemberStatus.LEAVING
+            if intent.prune:
+                # Gossip may miss the member. If it lives, it must refute this before it is removed.
+                self.send(serf_messages.encode(intent), member.address, member.name)
         elif member.status is MemberStatus.FAILED:
             self._change_status(member, MemberStatus.LEFT, MemberLeft)
         if intent.prune:
