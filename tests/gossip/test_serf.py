@@ -210,6 +210,12 @@ def test_pruned_live_member_is_removed_after_leave_delay() -> None:
     assert rig.core.member("n2") is None
 
 
+def test_live_member_learns_of_its_pruning_without_gossip() -> None:
+    rig, intent = create_rig("n2", "n3"), LeaveIntent(4, "n2", True)
+    rig.receive_serf(intent)
+    assert rig.take_sent() == [(address_of("n2"), serf_messages.encode(intent))]
+
+
 def test_failed_and_left_members_are_reaped_after_their_timeouts() -> None:
     rig = create_rig("n2", "n3", reconnect_timeout=200.0, tombstone_timeout=100.0)
     rig.receive_serf(LeaveIntent(5, "n3"))
