@@ -36,6 +36,8 @@ R = TypeVar("R", Node, NodeService, HealthCheck)
 T = TypeVar("T")
 
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
+_WITH_VALUE: Final = ("get", "get-or-empty")
+"""Verbs on single keys whose result has the value."""
 TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 _MAX_KEYS_AT_ONCE: Final = 128
 """Number of operations on single keys that need no pause between them."""
@@ -94,14 +96,13 @@ class Txn(msgspec.Struct, frozen=True):
     def _write_keys(self, ops: Sequence[TxnKVOp]) -> TxnOutcome:
         """Execute operations on single keys like `write`, but without steps, which would cost as much as the operations."""
         errors: list[TxnError] = []
-        entries: list[DirEntry] = []
+        entries: list[DirEntry | None] = []
         for number, op in enumerate(ops):
             try:
-                entries += self._execute_kv(op)
+                entries.append(self._execute_kv(op))
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))
-        # Followers never read the results, so these are created on demand.
-        return TxnOutcome(errors, ([TxnResult(kv=entry) for entry in chunk] for chunk in (() if errors else (entries,))))
+        return TxnOutcome(errors, iter(()) if errors else _build_key_results(ops, entries))
 
     def _execute_write(self, op: TxnOp) -> Steps[Chunks[TxnResult]]:
         """Execute an operation. In contrast to `_execute`, it may delete thousands of rows in steps."""
@@ -125,8 +126,8 @@ class Txn(msgspec.Struct, frozen=True):
             entries = self.kv.ordered.view(op.kv.dir_ent.key).chunks()
             return ([TxnResult(kv=entry) for entry in chunk] for chunk in entries)
         if op.kv is not None:
-            results = [TxnResult(kv=entry) for entry in self._execute_kv(op.kv)]
-        elif op.node is not None:
+            return _build_key_results((op.kv,), (self._execute_kv(op.kv),))
+        if op.node is not None:
             results = [TxnResult(node=node) for node in self._execute_node(op.node)]
         elif op.service is not None:
             results = [TxnResult(service=service) for service in self._execute_service(op.service)]
@@ -136,43 +137,44 @@ class Txn(msgspec.Struct, frozen=True):
 
     # --- Keys ---------------------------------------------------------------------------------------------------------
 
-    def _execute_kv(self, op: TxnKVOp) -> list[DirEntry]:
+    def _execute_kv(self, op: TxnKVOp) -> DirEntry | None:
+        """Execute an operation on one key, and return the entry for its result. None: it has no result."""
         verb, given, kv = op.verb, op.dir_ent, self.kv
         if verb == "set":
-            return _without_value(kv.set(given.key, given.value, given.flags))
+            return kv.set(given.key, given.value, given.flags)
         if verb == "cas":
             entry = kv.cas(given.key, given.value, given.flags, given.modify_index)
-            return _without_value(_require_found(entry, f'failed to set key "{given.key}", index is stale'))
+            return _require_found(entry, f'failed to set key "{given.key}", index is stale')
         if verb == "lock":
             entry = kv.lock(given.key, given.value, given.flags, given.session)
-            return _without_value(_require_found(entry, f'failed to lock key "{given.key}", lock is already held'))
+            return _require_found(entry, f'failed to lock key "{given.key}", lock is already held')
         if verb == "unlock":
             entry = kv.unlock(given.key, given.value, given.flags, given.session)
             problem = f'failed to unlock key "{given.key}", lock isn\'t held, or is held by another session'
-            return _without_value(_require_found(entry, problem))
+            return _require_found(entry, problem)
         if verb in _KV_READS:
             return self._kv_read(verb, given)
-        return self._kv_delete(verb, given)
+        self._kv_delete(verb, given)
+        return None
 
-    def _kv_delete(self, verb: str, given: DirEntry) -> list[DirEntry]:
+    def _kv_delete(self, verb: str, given: DirEntry) -> None:
         if verb == "delete":
             self.kv.delete(given.key)
         elif verb == "delete-cas":
             _require(self.kv.delete_cas(given.key, given.modify_index), f'failed to delete key "{given.key}", index is stale')
         else:
             raise InvalidRequest(f'unknown KV verb "{verb}"')
-        return []
 
-    def _kv_read(self, verb: str, given: DirEntry) -> list[DirEntry]:
+    def _kv_read(self, verb: str, given: DirEntry) -> DirEntry | None:
         key = given.key
         entry = self.kv.rows.get(key)
         if verb == "check-not-exists":
             _require(entry is None, f'key "{key}" exists')
-            return []
+            return None
         if verb == "get":
-            return [_require_found(entry, f'key "{key}" doesn\'t exist')]
+            return _require_found(entry, f'key "{key}" doesn\'t exist')
         if verb == "get-or-empty":
-            return [entry if entry is not None else DirEntry(key=key)]
+            return entry if entry is not None else DirEntry(key=key)
         if verb == "check-index":
             entry = _require_found(entry, f'failed to check index, key "{key}" doesn\'t exist')
             numbers = f"current modify index {entry.modify_index} != {given.modify_index}"
@@ -181,7 +183,7 @@ class Txn(msgspec.Struct, frozen=True):
             entry = _require_found(entry, f'failed to check session, key "{key}" doesn\'t exist')
             sessions = f'current session "{entry.session}" != "{given.session}"'
             _require(entry.session == given.session, f'failed session check for key "{key}", {sessions}')
-        return _without_value(entry)
+        return entry
 
     # --- Catalog ------------------------------------------------------------------------------------------------------
 
@@ -298,6 +300,10 @@ def _require_found(row: T | None, problem: str) -> T:
     return row
 
 
-def _without_value(entry: DirEntry) -> list[DirEntry]:
-    """Return the result of an operation whose response does not repeat the value."""
-    return [replace(entry, value=None)]
+def _build_key_results(ops: Sequence[TxnKVOp], entries: Sequence[DirEntry | None]) -> Chunks[TxnResult]:
+    """Yield the results of operations on single keys. Followers never read them, so they are created on demand."""
+    yield [
+        TxnResult(entry if op.verb in _WITH_VALUE else replace(entry, value=None))
+        for op, entry in zip(ops, entries, strict=True)
+        if entry is not None
+    ]
