@@ -255,7 +255,14 @@ def _find_converter(kind: type) -> Callable[[Any], Any] | None:
     names = [field.name for field in fields(kind) if _has_view(field.type, (kind,))]
     if not names:
         return None
-    return lambda record: replace(record, **{name: present(getattr(record, name)) for name in names})
+
+    def convert(record: Record) -> Record:
+        for name in names:
+            if (value := getattr(record, name)) is not None:
+                record = replace(record, **{name: present(value)})
+        return record
+
+    return convert
 
 
 def _has_view(annotation: Any, outer: tuple[type, ...]) -> bool:
