@@ -95,7 +95,7 @@ async def apply(context: RequestContext) -> Reply:
     options = context.api.options
     limit = max(options.limits.txn_max_req_len, options.limits.kv_max_value_size)
     decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
-    if len(decoded) > 2 * MAX_OPERATIONS or _count(decoded) > MAX_OPERATIONS:
+    if len(decoded) > MAX_OPERATIONS and (len(decoded) > 2 * MAX_OPERATIONS or _count(decoded) > MAX_OPERATIONS):
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
     operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):

@@ -217,7 +217,7 @@ class RequestContext:
         HTTP libraries and browsers remove dot segments from paths, and the arguments of a command cannot contain a NUL.
         """
         for name in names:
-            if _DOT_SEGMENT.search(name) or ("\0" in name and self.api.options.filter_unprintable_paths):
+            if ("." in name and _DOT_SEGMENT.search(name)) or ("\0" in name and self.api.options.filter_unprintable_paths):
                 raise InvalidRequest(
                     f'Invalid name {go_quote(name)}: clients could not address it. Choose one without NUL, and without "." or'
                     ' ".." as a part between slashes.'
