@@ -1,31 +1,37 @@
 """Simulated client agents that subscribe to a service. They use the agent's own code for connections, retries and decoding.
 
-They store no instances and do not gossip.
+They store no instances and do not gossip. Their calls and pauses follow those of `daemon/forwarding/` and `local/sync.py`.
 """
 
 import asyncio
 import gc
 import random
+from collections import Counter
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from tests.cluster.agents import SERVER_PORT, Agent
 from tests.transport.certificates import Authority
 
 from discovery.daemon.forwarding.views import SPREAD_SECONDS
+from discovery.daemon.lookups import TIMEOUT_SECONDS
 from discovery.model import methods
 from discovery.model.acl import PermissionsRequest
 from discovery.model.errors import DiscoveryError
-from discovery.model.requests import KeyRequest, ServiceSpecificRequest
-from discovery.transport.dialer import Dialer
+from discovery.model.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
+from discovery.tasks import Pacing, follow
+from discovery.transport.dialer import ConnectionT, Dialer
 from discovery.transport.rpc import forwarder as forwarding
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.forwarder import Forwarder, ServerList
 from discovery.transport.tls import Tls, TlsOptions
 
-from .simulated_gossip import get_address
+from .simulated_gossip import NAME_PREFIX, get_address
 
 STARTING_AGENTS = 200
-"""With many more handshakes and snapshots at once, this one process would miss the deadlines of its agents."""
+"""With many more snapshots at once, this one process would miss the deadlines of its agents."""
+SYNC_PACING = Pacing(first_retry_seconds=1, max_retry_seconds=30)
 MANAGEMENT_TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 READER_TOKEN = "0e7c41b9-52d6-4a38-8f10-6b9d3c2e7a45"
 READER_RULES = 'service "web" { policy = "read" } node_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
@@ -50,8 +56,23 @@ class Security:
         server.http("PUT", "/v1/acl/token", {"SecretID": READER_TOKEN, "Policies": [{"Name": "reader"}]})
 
 
+class CountingDialer(Dialer):
+    """Dialer that counts the outcomes of its attempts in `dials`, except those at a closed port."""
+
+    dials: Counter[str]
+
+    async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
+        try:
+            await super().dial(address, type_byte, connection, timeout=timeout)
+        except BaseException as error:
+            self.dials["given up"] += not isinstance(error, ConnectionRefusedError)
+            raise
+        self.dials["completed"] += 1
+        return connection
+
+
 class Subscribers:
-    """Agents that subscribe to `web`. Each also watches a key, and with `security` the permissions of its token."""
+    """Agents that register and subscribe to `web`. Each also watches a key, and with `security` the permissions of its token."""
 
     def __init__(self, servers: list[Agent], security: Security | None) -> None:
         self._addresses = [f"{server.address}:{SERVER_PORT}" for server in servers]
@@ -62,18 +83,20 @@ class Subscribers:
         self._latest = 0, ""
         self.indexes: list[int] = []
         """Index of each agent. 0: it has no subscription."""
-        self.snapshots = self.changes = self.lost_subscriptions = self.failed_queries = 0
+        self.snapshots = self.changes = self.lost_subscriptions = self.failed_queries = self.unregistered = 0
+        self.dials: Counter[str] = Counter()
 
-    async def grow(self, count: int) -> None:
-        """Start agents, `STARTING_AGENTS` at a time. Once an agent has the instances, later ones resume without a snapshot."""
+    async def grow(self, count: int, at_once: int) -> None:
+        """Start agents, `at_once` at a time. Once an agent has the instances, later ones resume without a snapshot."""
         # A full collection would pause all agents of this process for seconds.
         gc.disable()
         # A real subscription moves to a newly selected server only after minutes.
         forwarding.MOVE_SECONDS = 0
         for number in range(len(self.indexes), count):
-            while self.indexes.count(0) >= STARTING_AGENTS:  # noqa: ASYNC110 - polling keeps the agents free of signals
+            while self.indexes.count(0) >= at_once:  # noqa: ASYNC110 - polling keeps the agents free of signals
                 await asyncio.sleep(0.02)
             self.indexes.append(0)
+            self.unregistered += 1
             self._tasks.append(asyncio.create_task(self._run_agent(number, *self._latest)))
 
     async def close(self) -> None:
@@ -88,18 +111,31 @@ class Subscribers:
             asyncio.get_running_loop().call_later(random.uniform(0, seconds), servers.rebalance)
 
     async def _run_agent(self, number: int, index: int, cursor: str) -> None:
-        rng, pool = random.Random(number), RpcPool(Dialer(self._tls, bind_address=get_address(number)))
+        rng, dialer = random.Random(number), CountingDialer(self._tls, bind_address=get_address(number))
+        dialer.dials, pool = self.dials, RpcPool(dialer)
         self._server_lists.append(servers := ServerList(rng))
         servers.update(self._addresses)
         forwarder = Forwarder(pool, servers, rng, datacenter="dc1", hold_time=7)
         try:
             async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(follow(partial(self._register, forwarder, number), SYNC_PACING, self._count_failure))
                 tasks.create_task(self._subscribe(forwarder, number, index, cursor))
                 tasks.create_task(self._watch_key(forwarder, number))
                 if self._token:
                     tasks.create_task(self._watch_permissions(forwarder))
         finally:
             await pool.close()
+
+    def _count_failure(self, _error: DiscoveryError, _pause: float) -> None:
+        self.failed_queries += 1
+
+    async def _register(self, forwarder: Forwarder, number: int, _index: int) -> None:
+        node, token = f"{NAME_PREFIX}{number}", MANAGEMENT_TOKEN if self._token else ""
+        read = NodeSpecificRequest(node=node, token=token, allow_stale=True)
+        await forwarder.call(methods.CATALOG_NODE_SERVICE_LIST, read)
+        await forwarder.call(methods.HEALTH_NODE_CHECKS, read)
+        await forwarder.call(methods.CATALOG_REGISTER, RegisterRequest(node=node, address=get_address(number), token=token))
+        self.unregistered -= 1
 
     async def _subscribe(self, forwarder: Forwarder, number: int, index: int, cursor: str) -> None:
         failures = 0
@@ -119,21 +155,20 @@ class Subscribers:
             await asyncio.sleep(random.uniform(0, SPREAD_SECONDS * 2**failures))
 
     async def _watch_key(self, forwarder: Forwarder, number: int) -> None:
-        index = 0
-        while True:
+        async def read(index: int) -> int:
             request = KeyRequest(key=f"config/{number % 500}", token=self._token, allow_stale=True, min_query_index=index)
-            try:
-                index = (await forwarder.call(methods.KVS_GET, request)).index or 1
-            except DiscoveryError:
-                self.failed_queries += 1
-                await asyncio.sleep(1)
+            return (await forwarder.call(methods.KVS_GET, request)).index
+
+        await follow(read, Pacing(), self._count_failure)
 
     async def _watch_permissions(self, forwarder: Forwarder) -> None:
+        async def read(index: int) -> int:
+            request = PermissionsRequest(token=self._token, min_query_index=index, max_query_time=30 * 10**9)
+            return (await forwarder.call(methods.ACL_PERMISSIONS, request)).index
+
+        # The first use of a token is a lookup, which also goes to the next servers if the first one is slow.
         index = 0
-        while True:
-            request = PermissionsRequest(token=self._token, allow_stale=True, min_query_index=index, max_query_time=30 * 10**9)
-            try:
-                index = (await forwarder.call(methods.ACL_PERMISSIONS, request)).index or 1
-            except DiscoveryError:
-                self.failed_queries += 1
-                await asyncio.sleep(1)
+        with suppress(DiscoveryError, TimeoutError):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                index = (await forwarder.look_up(methods.ACL_PERMISSIONS, PermissionsRequest(token=self._token))).index
+        await follow(read, Pacing(), self._count_failure, index=index)
