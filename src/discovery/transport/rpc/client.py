@@ -1,7 +1,8 @@
 """RPC client: a pool with one multiplexed connection for each server.
 
 A stream carries one call at a time. After a successful call it is idle and can carry the next one. After an error it is closed,
-as in Consul's pool. Concurrent callers share one attempt to connect to a server.
+as in Consul's pool. Concurrent callers share one attempt to connect to a server. It continues without callers, because the next
+one may need it, but only until another server has accepted a connection: a handshake is expensive for a busy server.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ import msgspec
 from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
 from discovery.model.requests import QueryMeta, QueryOptions
-from discovery.tasks import load_module, start_task
+from discovery.tasks import cancel_task, load_module, start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
@@ -74,6 +75,16 @@ class NoReply(Exception):
         return NoReply(self.address, self.sent, self.reason)
 
 
+class _Dial:
+    """Attempt to connect to a server."""
+
+    def __init__(self, task: "asyncio.Task[ServerConnection]") -> None:
+        self.task = task
+        self.callers = 0
+        self.is_overtaken = False
+        """Whether an attempt at another server has succeeded meanwhile."""
+
+
 class RpcPool:
     """Connections to servers, by address. `max_reply` is in bytes, and `keep_alive` is the time between pings in seconds."""
 
@@ -88,7 +99,7 @@ class RpcPool:
         self._max_reply = max_reply
         self._keep_alive = keep_alive
         self._connections: dict[str, ServerConnection] = {}
-        self._dials: dict[str, asyncio.Task[ServerConnection]] = {}
+        self._dials: dict[str, _Dial] = {}
         """Attempts to connect, by address."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
@@ -193,7 +204,7 @@ class RpcPool:
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""
         self._closed = True
-        dials = list(self._dials.values())
+        dials = [dial.task for dial in self._dials.values()]
         for dial in dials:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
@@ -210,20 +221,35 @@ class RpcPool:
             raise NoReply(address, sent=False, reason="the pool is closed")
         dial = self._dials.get(address)
         if dial is None:
-            dial = start_task(self._dial(address), expected=(OSError,), name=address)
-            self._dials[address] = dial
-            dial.add_done_callback(self._on_dial_done)
+            dial = self._dials[address] = _Dial(start_task(self._dial(address), expected=(OSError,), name=address))
+            dial.task.add_done_callback(self._on_dial_done)
+        dial.callers += 1
         try:
-            return await asyncio.shield(dial)
+            return await asyncio.shield(dial.task)
         except OSError as error:
             raise NoReply(address, sent=False, reason=str(error) or "dial timed out") from error
         except asyncio.CancelledError:
             if self._closed:
                 raise NoReply(address, sent=False, reason="the pool is closed") from None
             raise
+        finally:
+            dial.callers -= 1
+            self._cancel_needless_dials()
 
-    def _on_dial_done(self, dial: "asyncio.Task[ServerConnection]") -> None:
-        del self._dials[dial.get_name()]
+    def _on_dial_done(self, task: "asyncio.Task[ServerConnection]") -> None:
+        if (dial := self._dials.get(task.get_name())) and dial.task is task:
+            del self._dials[task.get_name()]
+        if not task.cancelled() and task.exception() is None:
+            for other in self._dials.values():
+                other.is_overtaken = True
+            self._cancel_needless_dials()
+
+    def _cancel_needless_dials(self) -> None:
+        for address, dial in list(self._dials.items()):
+            if dial.is_overtaken and not dial.callers:
+                # The next caller must not wait for the cancelled task.
+                del self._dials[address]
+                cancel_task(dial.task)
 
     async def _dial(self, address: str) -> "ServerConnection":
         connection = ServerConnection(address, self._max_reply, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
