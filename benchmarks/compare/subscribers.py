@@ -111,7 +111,8 @@ class Subscribers:
             asyncio.get_running_loop().call_later(random.uniform(0, seconds), servers.rebalance)
 
     async def _run_agent(self, number: int, index: int, cursor: str) -> None:
-        rng, dialer = random.Random(number), CountingDialer(self._tls, bind_address=get_address(number))
+        rng = random.Random(number)
+        dialer = CountingDialer(self._tls, bind_address=get_address(number), back_off=rng)
         dialer.dials, pool = self.dials, RpcPool(dialer)
         self._server_lists.append(servers := ServerList(rng))
         servers.update(self._addresses)

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import random
 import socket
 import ssl
 from collections.abc import Callable
@@ -19,7 +20,11 @@ from .tls_handshake import connect_tls, describe_tls_error
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
+DIAL_TIMEOUT_SECONDS: Final = 10.0
 _MAX_MEASURED_SERVERS: Final = 16
+_FIRST_PAUSE_SECONDS: Final = 2.0
+_MAX_PAUSE_SECONDS: Final = 8.0
+"""Pause before the next connection to a busy server. It doubles with each failure in a row, and a random half is left out."""
 
 
 class TlsHandshakeFailed(OSError):
@@ -32,6 +37,9 @@ class Dialer:
     `bind_address` is the source address. If it is empty, the system chooses one. `timeout` is in seconds and includes the TLS
     handshake. An address may name a child process of a server (`join_child_address`). `choose_cluster_id` returns the cluster
     id that RPC calls present to an address, or an empty text.
+
+    With `back_off`, the dialer pauses before it connects again to a server that has let a TLS handshake wait and then fail.
+    Servers have none, because their handshakes never wait for others.
     """
 
     def __init__(
@@ -39,9 +47,10 @@ class Dialer:
         tls: Tls | None = None,
         *,
         bind_address: str = "",
-        timeout: float = 10.0,
+        timeout: float = DIAL_TIMEOUT_SECONDS,
         datacenter: str | None = None,
         choose_cluster_id: Callable[[str], str] = lambda _address: "",
+        back_off: random.Random | None = None,
     ) -> None:
         self.choose_cluster_id = choose_cluster_id
         self._tls = tls
@@ -49,6 +58,9 @@ class Dialer:
         self._timeout = timeout
         self._datacenter = datacenter
         self._fastest_seconds: BoundedMap[str, float] = BoundedMap(_MAX_MEASURED_SERVERS)
+        self._back_off = back_off
+        self._busy: BoundedMap[str, tuple[float, float]] = BoundedMap(_MAX_MEASURED_SERVERS)
+        """End and limit of the latest pause, by address."""
 
     @property
     def connect_seconds(self) -> float:
@@ -64,6 +76,7 @@ class Dialer:
 
     async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
+        await self._pause_if_busy(address)
         started = runtime.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
         self._fastest_seconds.put(address, min(runtime.monotonic() - started, self._fastest_seconds.get(address, math.inf)))
@@ -72,7 +85,18 @@ class Dialer:
 
     async def dial_without_certificate(self, address: str, connection: ConnectionT) -> ConnectionT:
         """Connect to the calls that servers offer to clients without a certificate. Raises `OSError`."""
+        await self._pause_if_busy(address)
         return await self._open(address, TLS_INSECURE, connection, self._timeout)
+
+    async def _pause_if_busy(self, address: str) -> None:
+        if busy := self._busy.get(address):
+            await asyncio.sleep(busy[0] - runtime.monotonic())
+
+    def _record_busy(self, address: str) -> None:
+        if self._back_off is not None:
+            busy = self._busy.get(address)
+            limit = min(2 * busy[1], _MAX_PAUSE_SECONDS) if busy else _FIRST_PAUSE_SECONDS
+            self._busy.put(address, (runtime.monotonic() + self._back_off.uniform(limit / 2, limit), limit))
 
     async def _open(self, address: str, tls_type: int, connection: ConnectionT, timeout: float) -> ConnectionT:
         """Connect, and complete the TLS handshake if TLS is configured. `tls_type` is the type byte before the handshake."""
@@ -80,6 +104,7 @@ class Dialer:
         context, name = (self._tls.outgoing, self._tls.expected_name(address, self._datacenter)) if self._tls else (None, "")
         async with asyncio.timeout(timeout):
             sock = await self._connect(address)
+            connected_at = runtime.monotonic()
             try:
                 if context is None:
                     await loop.create_connection(lambda: connection, sock=sock)
@@ -93,7 +118,10 @@ class Dialer:
                 raise TlsHandshakeFailed(failure.describe(address)) from None
             except BaseException:
                 sock.close()
+                if runtime.monotonic() - connected_at > timeout / 2:
+                    self._record_busy(address)
                 raise
+        self._busy.pop(address)
         return connection
 
     async def is_port_closed(self, address: str, *, timeout: float) -> bool:

@@ -85,7 +85,7 @@ class ClientMode:
         self._on_new_server = on_new_server
         limits = options.limits
         self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, runtime.monotonic())
-        self.dialer = Dialer(tls)
+        self.dialer = Dialer(tls, back_off=rng)
         self._pool = RpcPool(self.dialer)
         self._servers = ServerList(rng)
         self._forwarder = Forwarder(
