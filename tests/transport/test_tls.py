@@ -64,7 +64,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 
 
 @asynccontextmanager
-async def start_tls_server(tls: Tls, **options: Any) -> AsyncIterator[str]:
+async def start_tls_server(tls: Tls | None, **options: Any) -> AsyncIterator[str]:
     server = RpcServer(return_large_list, METHODS)
     protocols = {RPC: server.accept_single_stream, RPC_MULTIPLEXED: server.accept_multiplexed, RAFT: server.accept_single_stream}
     async with start_listener(Listener(protocols, tls, **options)) as address:

@@ -5,27 +5,29 @@ transport is created, so that the TLS handshake or the protocol receives all byt
 follows.
 
 When a server fails, thousands of its agents connect to the others, which need new Raft connections at the same moment. So all
-connections are accepted at once, those of servers start first, and the handshakes of the others are spread over the iterations
-of the event loop.
+connections are accepted at once, and those of servers start first. The others wait in one queue, which is one client of the
+`WorkScheduler`: the agents that are connected must get their replies, or they would connect again.
 """
 
 import asyncio
 import itertools
 import logging
+import select
 import socket
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
-from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, keep_running, start_task
+from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .connection import Connection
 from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
-from .dialer import configure_socket
+from .dialer import DIAL_TIMEOUT_SECONDS, configure_socket
 from .tls import Tls
 from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
 
@@ -34,8 +36,14 @@ log = logging.getLogger(__name__)
 _BACKLOG: Final = 4096
 _ACCEPTED_AT_ONCE: Final = 64
 """Number of connections that one event loop iteration accepts."""
-HANDSHAKES_AT_ONCE: Final = 8
-"""Number of handshakes that one event loop iteration starts. With TLS, each takes about a millisecond."""
+HANDSHAKES_AT_ONCE: Final = 4
+"""Number of handshakes that wait for the scheduler. It cannot measure their 1 to 4 ms, which the event loop spends later."""
+_MAX_TURN_SECONDS: Final = 0.1
+"""Time after which they start anyway. Thousands of busy clients would otherwise leave them almost no share."""
+MAX_QUEUE_SECONDS: Final = DIAL_TIMEOUT_SECONDS - 2
+"""Time for which a TLS connection may wait. In a longer queue, each handshake would start just before its agent gives up."""
+_NEW_CONNECTIONS: Final = "new connections"
+"""Client of the scheduler for all handshakes."""
 _RETRY_SECONDS: Final = 0.1
 """Pause after a failure to accept, which usually means that the process has too many open files."""
 _LOGGED_AT_ONCE: Final = 5
@@ -227,13 +235,31 @@ class Listener:
                 connection.close_callbacks.append(partial(self._on_closed, connection, client, slot))
                 connection.await_first_message(self._first_message_timeout)
 
-    async def _wait_for_earlier_connections(self, timeout: asyncio.Timeout) -> None:
-        """Wait until they have started their handshakes. To wait for the end would let slow clients delay all others."""
+    async def _wait_for_turn(self, sock: socket.socket, timeout: asyncio.Timeout, *, is_tls: bool) -> None:
+        """Wait until the earlier handshakes have started. To wait for their end would let slow clients delay all others.
+
+        Raises `HandshakeRefused` and `OSError`. A client without TLS has sent its calls already, so it is never refused here.
+        """
+        if is_tls:
+            # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.
+            await _wait_until_readable(sock)
         if timeout.expired():
             raise TimeoutError
         timeout.reschedule(None)
-        async with self._starting:
-            await asyncio.sleep(0)
+        previous = client_address.set(_NEW_CONNECTIONS)
+        try:
+            async with asyncio.timeout(MAX_QUEUE_SECONDS if is_tls else None), self._starting:
+                if not (is_tls and _is_closed_by_peer(sock)):
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(_MAX_TURN_SECONDS):
+                            await get_scheduler().wait()
+        except TimeoutError:
+            reason = f"this server is too busy to start the TLS handshake within {MAX_QUEUE_SECONDS:g} s, the client will retry"
+            raise HandshakeRefused(reason) from None
+        finally:
+            client_address.reset(previous)
+        if is_tls and _is_closed_by_peer(sock):
+            raise ConnectionResetError("closed by the client before the TLS handshake")
         timeout.reschedule(asyncio.get_running_loop().time() + self._handshake_timeout)
 
     async def _complete_handshake(self, sock: socket.socket, client: str, timeout: asyncio.Timeout) -> Connection | None:
@@ -248,10 +274,8 @@ class Listener:
                 self._pass_to_child(sock, client, await loop.sock_recv(sock, 1))
                 return None
             if not self._is_server(client):
-                if received[0] in (TLS, TLS_INSECURE) and self._tls and self._tls.incoming:
-                    # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.
-                    await _wait_until_readable(sock)
-                await self._wait_for_earlier_connections(timeout)
+                is_tls = received[0] in (TLS, TLS_INSECURE) and bool(self._tls and self._tls.incoming)
+                await self._wait_for_turn(sock, timeout, is_tls=is_tls)
             if received[0] == TLS_INSECURE and self._accept_uncertified is not None:
                 self._check_type(TLS_INSECURE)
                 uncertified = self._tls.incoming_uncertified if self._tls else None
@@ -374,6 +398,14 @@ async def _wait_until_readable(sock: socket.socket) -> None:
         await readable.wait()
     finally:
         loop.remove_reader(descriptor)
+
+
+def _is_closed_by_peer(sock: socket.socket) -> bool:
+    """Return whether the peer has closed the connection. `recv` would report that only after the unread data."""
+    poll = select.poll()
+    # Only Linux has this event. Errors and resets are reported in any case.
+    poll.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poll.poll(0))
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
