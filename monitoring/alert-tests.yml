@@ -260,6 +260,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryAgentOverloaded",instance="bad"}'
       value: 1
+- name: DiscoveryAgentSaturated
+  interval: 1m
+  input_series:
+  - series: consul_runtime_saturation{job="discovery",instance="bad"}
+    values: 0.95x30
+  - series: consul_runtime_saturation{job="discovery",instance="good"}
+    values: 0.3x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryAgentSaturated",instance="bad"}'
+      value: 1
 - name: DiscoveryRequestsFailing
   interval: 1m
   input_series:

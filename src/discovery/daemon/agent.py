@@ -38,7 +38,7 @@ from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import StorageError
 from discovery.storage.replacement import set_aside
-from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure, supervise
+from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, Sample, fields
 from discovery.telemetry.delays import Delays
 from discovery.telemetry.statsd import export_metrics
@@ -353,6 +353,7 @@ class Agent:
         metrics.set_filter(telemetry.prefix_filter, default=telemetry.filter_default)
         loop = asyncio.get_running_loop()
         supervise(metrics.task_failures.inc, lambda: self.finish(1))
+        metrics.usage = get_scheduler().usage
         metrics.start(loop)
         self._cleanup.callback(metrics.stop)
         loop_lag = LoopLagMonitor(loop, metrics.loop_lag, metrics.loop_delays)

@@ -11,7 +11,7 @@ import msgspec
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks, cancel_task, runtime, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, charge, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -277,7 +277,7 @@ class DnsServer:
                 self._record_malformed("malformed DNS query", client=client, error=error)
                 send(encode_error(packet, FORMERR))
                 return
-            self._tasks.spawn(self._respond(packet, query, client, send, tcp=tcp))
+            self._tasks.spawn(charge(client, "DNS", self._respond(packet, query, client, send, tcp=tcp)))
 
     def record_dropped(self, reason: str) -> None:
         self.dropped += 1

@@ -27,7 +27,7 @@ from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.feature import Schema
-from discovery.tasks import OrderedSet, interrupted_by, release_in_steps
+from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
@@ -206,12 +206,17 @@ class HttpServer:
             found = self._find_route(request)
         except NotLoaded:
             return self._answer(request, None, self.api.options)
-        if not isinstance(found, Reply) and found[0].streams and request.aiohttp is None:
-            return None
+        if not isinstance(found, Reply):
+            if found[0].streams and request.aiohttp is None:
+                return None
+            if request.method in found[0].methods:
+                request.endpoint = f"{request.method} {found[0].path}"
         return self._answer(request, found, self.api.options)
 
     async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None, options: HttpOptions) -> Response:
         """Process `request`, which has arrived under `options`, and encode the response."""
+        if not (scheduler := get_scheduler()).has_time():
+            await scheduler.wait()
         reply = await self._process(request, found)
         if not isinstance(reply, Reply):
             return reply

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from discovery.tasks import runtime
+from discovery.tasks import Usage, runtime
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample
@@ -378,6 +378,12 @@ class Metrics:
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
+        self.usage = Usage()
+        """An agent replaces it with that of its scheduler."""
+        text = "Share of the last 10 s in which work has waited for the event loop"
+        self._gauge("runtime.saturation", text).read = lambda: self.usage.measure_saturation()
+        text = "Share of the last 10 s that one of the three busiest pairs of client and endpoint has used"
+        self._series.append(_Series("runtime.busy_client", "gauge", text, ("client", "endpoint"), self._list_busy_clients))
         self._gauge("runtime.alloc_bytes", "Resident memory").read = read_resident_bytes
         self._gauge("runtime.sys_bytes", "Resident memory").read = read_resident_bytes
         self._gauge("runtime.memory_limit_bytes", "Memory of the machine or of the control group").read = read_memory_limit
@@ -387,6 +393,12 @@ class Metrics:
         self.full_gc_pause = self._sample("runtime.full_gc.pause", "Duration of a full garbage collection")
         self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
         self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")
+
+    def _list_busy_clients(self) -> Iterator[tuple[tuple[str, ...], Instrument]]:
+        for account, share in self.usage.list_busiest():
+            gauge = Gauge()
+            gauge.set(share)
+            yield account, gauge
 
     def _add(self, name: str, kind: Kind, text: str, instrument: Instrument) -> None:
         self._series.append(_Series(name, kind, text, (), lambda: (((), instrument),)))

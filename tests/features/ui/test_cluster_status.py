@@ -99,6 +99,31 @@ def test_missing_facts_are_not_shown_as_healthy(tab: Tab, cluster: Cluster) -> N
     expect(tab.page.locator("p.warning")).to_contain_text(["No server that replies makes backups", "report of s1 is missing"])
 
 
+def test_load_names_the_client_and_endpoint_that_saturate_a_server(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    client = cluster.clients[0]
+    reports = sorted(client.http("GET", "/v1/internal/ui/servers")["Servers"], key=lambda report: report["Name"])
+    assert all(0 <= report["Load"]["Saturation"] <= 1 for report in reports if report["HasReplied"])
+    clients = [
+        {"Address": client.address, "Endpoint": "KVS.List", "Share": 0.71},
+        {"Address": "10.0.0.9", "Endpoint": "GET /v1/health/state/", "Share": 0.2},
+    ]
+    reports[0]["Load"], reports[1]["Load"] = {"Saturation": 0.97, "Clients": clients}, {"Saturation": 0.1, "Clients": []}
+    # An older server reports no load.
+    reports[2].pop("Load", None)
+    tab.page.route(_REPORTS, lambda route: route.fulfill(json={"Servers": reports}))
+    tab.open(client, "dc1/overview/server-status")
+    expect(find_section(tab, "Load").locator("p")).to_have_text(
+        [
+            "s1 is saturated: work waited during 97% of the last 10 s.",
+            f"c1 ({client.address}) used 71% of the time of s1 for KVS.List",
+            "10.0.0.9 used 20% of the time of s1 for GET /v1/health/state/",
+            "s2 is not saturated.",
+        ]
+    )
+    tab.check_accessibility()
+
+
 def test_comparison_of_the_states_names_a_server_that_differs(tab: Tab, cluster: Cluster) -> None:
     tab.expected_failures = ["500"]
     client = cluster.clients[0]

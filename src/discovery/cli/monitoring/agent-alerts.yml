@@ -106,6 +106,14 @@ groups:
     annotations:
       summary: The event loop is more than 50 ms late on average
       description: Check processor and swap. Find busy clients with "discovery monitor -log-level=debug".
+  - alert: DiscoveryAgentSaturated
+    expr: '{__name__=~"consul_(.+_)?runtime_saturation"} > 0.8'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Requests wait for the agent most of the time
+      description: The metric runtime_busy_client and the page Cluster name the client and the endpoint.
   - alert: DiscoveryRequestsFailing
     expr: rate(consul_client_rpc_failed[5m]) / rate(consul_client_rpc[5m]) > 0.05
     for: 5m

@@ -137,7 +137,7 @@ async def read_permissions(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the servers with their zones, certificates, backups and metrics of the last hour.",
+    "Lists the servers with their load, zones, certificates, backups and metrics of the last hour.",
     params=(*COMMON, "samples"),
     reply=ui.ServerReports,
 )

@@ -260,6 +260,21 @@ class BackupState(Record, frozen=True, kw_only=True):
     failures: int
 
 
+class BusyClient(Record, frozen=True, kw_only=True):
+    """Share of a server's time that one address has used for one endpoint. Both are empty for the server's own work."""
+
+    address: str = always(str)
+    endpoint: str = always(str)
+    share: float
+
+
+class ServerLoad(Record, frozen=True, kw_only=True):
+    """Last 10 seconds of a server. `saturation` is the share in which work has waited. The busiest client comes first."""
+
+    saturation: float
+    clients: list[BusyClient] = always(new_list)
+
+
 class ServerReport(Record, frozen=True, kw_only=True):
     """Server of the Raft configuration. Without `has_replied`, only ID, name and zone are known."""
 
@@ -274,6 +289,8 @@ class ServerReport(Record, frozen=True, kw_only=True):
     """Only the leader has one."""
     replication: ReplicationReport | None = None
     """Only the leader of a secondary datacenter has one."""
+    load: ServerLoad | None = None
+    """Older servers have none."""
 
 
 class ServerReportsRequest(QueryOptions, frozen=True, kw_only=True):

@@ -34,7 +34,16 @@ from discovery.http.response.reply import date_header, encode_response
 from discovery.http.routes import Route
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, OrderedSet, client_address, is_request_counted, runtime, start_task
+from discovery.tasks import (
+    BackgroundTasks,
+    OrderedSet,
+    charge,
+    client_address,
+    get_scheduler,
+    is_request_counted,
+    runtime,
+    start_task,
+)
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -147,8 +156,8 @@ class Connection(BaseConnection):
 
     __slots__ = (
         "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_event", "_fast_path", "_guard",
-        "_is_admitted", "_is_answered", "_is_counted", "_quota", "_refreshing_for", "_request", "_response_started", "_shared",
-        "_task",
+        "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_refreshing_for", "_request",
+        "_response_started", "_shared", "_task",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
@@ -171,6 +180,8 @@ class Connection(BaseConnection):
         """Its event for the audit log, until `_respond` takes it or it is written."""
         self._is_counted = False
         """Whether the request limits have counted it."""
+        self._is_deferred = False
+        """Whether `_process_later` waits."""
         self._task: asyncio.Task[object] | None = None
         """Handler that processes it, if it is not called by aiohttp."""
         self._response_started = False
@@ -373,8 +384,10 @@ class Connection(BaseConnection):
                     self._loop.call_soon(self._process_unread)
                     break
             elif self._request is None and self.is_writable:
-                if position > _MAX_BATCH_BYTES:
-                    self._loop.call_soon(self._process_unread)
+                if position and (position > _MAX_BATCH_BYTES or not get_scheduler().has_time()):
+                    if not self._is_deferred:
+                        self._is_deferred = True
+                        self._shared.tasks.spawn(charge(self.remote, "HTTP", self._process_later()))
                     break
                 consumed = self._receive_request(data, position)
             else:
@@ -394,9 +407,16 @@ class Connection(BaseConnection):
         if self._unread:
             self._process(self._unread)
 
+    async def _process_later(self) -> None:
+        """Continue with pipelined requests. Cached responses do not pass the scheduler themselves."""
+        await get_scheduler().wait()
+        self._is_deferred = False
+        if not self._transport.is_closing():
+            self._process_unread()
+
     def _control_reading(self) -> None:
         """Pause reading while aiohttp cannot take more of the body, or too much data waits for the end of a request."""
-        is_busy = self._request is not None or not self.is_writable
+        is_busy = self._request is not None or self._is_deferred or not self.is_writable
         self._pause_reading(self._body_paused or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
@@ -467,7 +487,7 @@ class Connection(BaseConnection):
         if response is None:
             self._pass_to_aiohttp(request)
         else:
-            self._task = start_task(self._respond(request, response))
+            self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, response)))
 
     def _send(self, request: HttpRequest, response: EncodedResponse) -> None:
         """Cache the response if possible, and send it up to a long body."""
@@ -556,7 +576,8 @@ class Connection(BaseConnection):
         request = self._request
         assert request is not None
         request.aiohttp = aiohttp_request
-        return await self._respond(request, self._shared.respond(request))
+        response = self._shared.respond(request)
+        return await charge(self.remote, request.endpoint, self._respond(request, response))
 
     def on_aiohttp_close(self) -> None:
         """Close the connection, or only release aiohttp if it processes no request."""

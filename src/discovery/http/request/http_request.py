@@ -48,6 +48,8 @@ class HttpRequest(msgspec.Struct):
     cache_key: str | None = None
     streams_body: bool = False
     """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
+    endpoint: str = "HTTP"
+    """Method and route to which the time of the request is charged."""
 
     @property
     def content(self) -> "StreamReader":

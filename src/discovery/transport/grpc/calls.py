@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias
 
-from discovery.tasks import runtime, start_task
+from discovery.tasks import charge, runtime, start_task
 from discovery.telemetry.instruments import Histogram
 from discovery.wire.grpc import GrpcError, Status
 
@@ -104,7 +104,9 @@ class Call(ABC):
     The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
     """
 
-    def __init__(self, route: Route, metadata: Metadata) -> None:
+    def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
+        self.client = client
+        """IP address to which the time of the call is charged."""
         self.route = route
         self.metadata = metadata
         self.has_ended = False
@@ -140,7 +142,7 @@ class Call(ABC):
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
         """Run `work` in a task, and end the call with its result or error. None ends a stream."""
         if not self.has_ended:
-            self._task = start_task(self._run(work))
+            self._task = start_task(charge(self.client, self.route.path, self._run(work)))
 
     def start_after(self, check: Callable[[], Awaitable[None]], start: Callable[[], None]) -> None:
         """Run `check` in a task, and then `start` the handler. An error of either ends the call."""

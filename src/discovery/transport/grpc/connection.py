@@ -62,7 +62,9 @@ class GrpcConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         decoder = HeaderDecoder(partial(interpret_headers, self._router, self._options, self._read_common_name()))
         self._receiver = Receiver(self._sender, decoder, self._options.max_calls)
-        self._channel = Channel(self._sender, self._receiver, self._schedule_flush, self._options)
+        peer = transport.get_extra_info("peername")
+        client = peer[0] if isinstance(peer, tuple) else ""
+        self._channel = Channel(self._sender, self._receiver, self._schedule_flush, self._options, client)
         first_check = min(HANDSHAKE_SECONDS, self._options.idle_timeout or self._options.keepalive_interval or math.inf)
         self._timer = self._loop.call_later(first_check, self._keep_alive)
         self._schedule_flush()

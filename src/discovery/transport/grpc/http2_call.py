@@ -37,6 +37,7 @@ class Channel:
     receiver: Receiver[RequestHead | bytes]
     schedule_flush: Callable[[], None]
     options: GrpcOptions
+    client: str = ""
     unread_bytes: int = 0
     running_bytes: int = 0
     """Size of the long tokens, and of the long or compressed requests of the calls in progress, after decompression."""
@@ -67,7 +68,7 @@ class GrpcCall(Call):
         if (token_bytes := len(head.metadata.token)) > _SMALL_TOKEN_BYTES:
             self._partial, self._running_bytes = bytearray(), token_bytes
             channel.running_bytes += token_bytes
-        Call.__init__(self, head.route, head.metadata)
+        Call.__init__(self, head.route, head.metadata, channel.client)
 
     def start_timer(self, started_at: float, timeout: bytes) -> None:
         try:

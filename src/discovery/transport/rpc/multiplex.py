@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, Final
 
-from discovery.tasks import client_address, get_scheduler, runtime, start_task
+from discovery.tasks import charge, client_address, get_scheduler, runtime, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import HIGH_WATER_BYTES, WRITE_TIMEOUT_SECONDS, Connection
 from discovery.wire import yamux
@@ -146,7 +146,7 @@ class MultiplexedConnection(Connection):
         else:
             self._unprocessed = data
             self.transport.pause_reading()
-            self._processing = start_task(self._process_in_portions(), context=self.context)
+            self._processing = start_task(charge(self.peer_host, "RPC", self._process_in_portions()), context=self.context)
 
     async def _process_in_portions(self) -> None:
         """Process the received data in the time that all clients share. It may consist of thousands of calls."""

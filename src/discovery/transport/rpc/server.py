@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.methods import Method
-from discovery.tasks import OrderedSet, cancel_task, client_address, get_scheduler, run_in_steps, start_task
+from discovery.tasks import OrderedSet, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -190,12 +190,18 @@ class RpcServer:
         """Return a parser for the calls of one stream from `host`."""
         return msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES if self.is_server(host) else self._max_request)
 
-    async def execute(self, message: msgpack_rpc.Message, output: ReplyOutput) -> bool:
+    def execute(self, message: msgpack_rpc.Message, output: ReplyOutput) -> Awaitable[bool]:
         """Execute a call and send its reply. Return whether the stream stays open.
 
         Raises `DecodeError` for a bad header.
         """
         header = msgpack_rpc.read_request_header(message.header)
+        endpoint = header.service_method if header.service_method in self._methods else "RPC"
+        return charge(client_address.get(), endpoint, self._execute(header, message, output))
+
+    async def _execute(self, header: msgpack_rpc.RequestHeader, message: msgpack_rpc.Message, output: ReplyOutput) -> bool:
+        if not (scheduler := get_scheduler()).has_time():
+            await scheduler.wait()
         name = header.service_method
         if header.format > msgpack_rpc.FORMAT:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
@@ -421,9 +427,6 @@ class _CallQueue:
 
     async def _execute_next(self) -> bool:
         message = self._queue.popleft()
-        scheduler = get_scheduler()
-        if not scheduler.has_time():
-            await scheduler.wait()
         stays_open = await self._server.execute(message, self)
         self._queued_bytes -= len(message.body)
         if self._queue:

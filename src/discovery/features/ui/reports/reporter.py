@@ -15,7 +15,7 @@ from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.requests import Empty
 from discovery.server.context import ServerContext
-from discovery.tasks import runtime
+from discovery.tasks import Usage, runtime
 from discovery.telemetry import Metrics
 
 from .recorder import Recorder
@@ -84,7 +84,13 @@ class Reporter:
             backup=_read_backup(self._server.metrics),
             comparison=comparison if len(comparison.servers) > 1 else None,
             replication=primary.report() if primary is not None and self._server.replica.leader_ready else None,
+            load=_read_load(self._server.metrics.usage),
         )
+
+
+def _read_load(usage: Usage) -> schema.ServerLoad:
+    clients = [schema.BusyClient(address=client, endpoint=name, share=share) for (client, name), share in usage.list_busiest()]
+    return schema.ServerLoad(saturation=usage.measure_saturation(), clients=clients)
 
 
 def _list_certificates(metrics: Metrics) -> Iterator[CertificateState]:

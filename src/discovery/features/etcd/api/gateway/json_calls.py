@@ -22,6 +22,8 @@ class Responder(Protocol):
 
     is_writable: bool
 
+    remote: str
+
     def reply(self, reply: Reply) -> None: ...
     def start_response(self, status: int, size: int | None) -> None: ...
     def write_chunk(self, data: bytes) -> None: ...
@@ -55,7 +57,7 @@ class JsonCall(Call):
     def __init__(self, connection: Responder, endpoint: Endpoint) -> None:
         self._connection = connection
         self._method = endpoint.method
-        super().__init__(endpoint.route, endpoint.metadata)
+        super().__init__(endpoint.route, endpoint.metadata, connection.remote)
         if endpoint.timeout_seconds:
             self.deadline_timer = asyncio.get_running_loop().call_later(endpoint.timeout_seconds, self.expire)
 

@@ -8,6 +8,7 @@ import { html, useState } from "../core/html.js";
 import { Certificates } from "./certificates.js";
 import { Comparison } from "./comparison.js";
 import { Fact } from "./fact.js";
+import { Load } from "./load.js";
 import { Replication } from "./replication.js";
 import { Zones } from "./zones.js";
 
@@ -21,6 +22,7 @@ export function Status({ cluster }) {
   function renderReports({ Servers: reports }) {
     const missing = reports.filter((report) => !report.HasReplied).map((report) => report.Name);
     return html`
+      <${Load} reports=${reports} members=${cluster.members} />
       <${Fact} title="Zones"><${Zones} cluster=${cluster} reports=${reports} otherGroups=${otherGroups} /><//>
       <${Comparison} reports=${reports} />
       <${Replication} reports=${reports} />
