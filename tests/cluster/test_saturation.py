@@ -26,8 +26,8 @@ def test_flood_through_a_client_agent_is_named_by_both_agents(tmp_path: Path) ->
                 client.exchange("GET", "/v1/kv/a/?recurse")
             (report,) = client.http("GET", "/v1/internal/ui/servers")["Servers"]
             return (
-                (client.address, "KVS.List") in [(each["Address"], each["Endpoint"]) for each in report["Load"]["Clients"]]
-                and {"client": client.address, "endpoint": "KVS.List"} in list_busy_clients(server)
+                ("127.0.0.1", "KVS.List") in [(each["Address"], each["Endpoint"]) for each in report["Load"]["Clients"]]
+                and {"client": "127.0.0.1", "endpoint": "KVS.List"} in list_busy_clients(server)
                 and {"client": "127.0.0.1", "endpoint": "GET /v1/kv/"} in list_busy_clients(client)
             )
 
