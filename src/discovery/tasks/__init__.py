@@ -45,6 +45,8 @@ _MAX_REASON_LENGTH: Final = 200
 MAX_WORK_SECONDS: Final = 0.005
 """Time for which long work may run before it pauses. Raft shares the event loop, and it has deadlines."""
 _SHORT_WORK_SECONDS: Final = 0.001
+STEP_SECONDS: Final = _SHORT_WORK_SECONDS / 2
+"""Time after which long work asks the scheduler whether it may continue."""
 _SHARED_SECONDS: Final = 0.2
 """Time for which iterations remain short after the work has changed from one account to another."""
 _PERIOD_SECONDS: Final = 1.0
@@ -564,14 +566,19 @@ class Pauses:
     """Pauses in long work on the event loop, so that other callbacks can run."""
 
     def __init__(self) -> None:
-        self._resumed_at = runtime.monotonic()
+        self._resumed_at = self._checked_at = runtime.monotonic()
 
     async def pause_if_due(self) -> None:
         """Pause if the work has used up its time. Call this at least every millisecond."""
-        seconds = runtime.monotonic() - self._resumed_at
-        if seconds >= MAX_WORK_SECONDS or (seconds >= _SHORT_WORK_SECONDS / 2 and not get_scheduler().has_time(is_long=True)):
-            await get_scheduler().wait(is_long=True)
-            self._resumed_at = runtime.monotonic()
+        now = runtime.monotonic()
+        if now - self._resumed_at < MAX_WORK_SECONDS:
+            if now - self._checked_at < STEP_SECONDS:
+                return
+            self._checked_at = now
+            if get_scheduler().has_time(is_long=True):
+                return
+        await get_scheduler().wait(is_long=True)
+        self._resumed_at = self._checked_at = runtime.monotonic()
 
 
 class MinimumRate:

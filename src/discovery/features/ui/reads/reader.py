@@ -19,7 +19,7 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import MAX_WORK_SECONDS, get_scheduler, runtime
+from discovery.tasks import STEP_SECONDS, Pauses, get_scheduler, runtime
 
 from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
@@ -203,18 +203,19 @@ class UiReader:
         restored_at = feed.started_at
         if not scheduler.has_time():
             await scheduler.wait()
+        pauses = Pauses()
         while True:
             await self._replica.finish_entry()
             if restored_at != feed.started_at:
                 steps, restored_at = start(), feed.started_at
-            deadline = runtime.monotonic() + MAX_WORK_SECONDS
+            deadline = runtime.monotonic() + STEP_SECONDS
             try:
                 while runtime.monotonic() < deadline:
                     next(steps)
             except StopIteration as end:
                 reply: ReplyT = end.value
                 return self._build_reply(partial(replace, reply), request, reply.index or 1)
-            await scheduler.wait()
+            await pauses.pause_if_due()
 
 
 def _may_read(authorizer: Authorizer | None, key_access: Access, resource: str, name: str) -> bool:
