@@ -39,6 +39,7 @@ from discovery.server.replication.raft_node import open_storage
 from discovery.storage.errors import StorageError
 from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
+from discovery.tasks.response_memory import get_response_memory
 from discovery.telemetry import Logs, Metrics, Sample, fields
 from discovery.telemetry.delays import Delays
 from discovery.telemetry.statsd import export_metrics
@@ -314,6 +315,9 @@ class Agent:
             identities=self.mode.identities,
         )
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)
+        responses = get_response_memory()
+        self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
+        self.metrics.responses_waiting.read = lambda: float(responses.waiting_count)
 
     def _open_data_dir(self) -> Path | None:
         """Lock the data directory and read the node ID from it. Return None in development mode, which has none."""

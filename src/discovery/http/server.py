@@ -28,6 +28,7 @@ from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.feature import Schema
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
+from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
@@ -240,8 +241,10 @@ class HttpServer:
             connection_header = b"Connection: keep-alive\r\n"
         with_body = request.method != "HEAD"
         compress = reply.compressible and head.accepts_gzip
+        # A large body is sent without a copy, because many responses may share it.
+        large_body = reply.body if with_body and not compress and len(reply.body) > LARGE_BYTES else b""
         status_line, rest = encode_response(
-            reply, self._common_headers, connection_header, compress=compress, with_body=with_body
+            reply, self._common_headers, connection_header, compress=compress, with_body=with_body and not large_body
         )
         if head.is_http_1_0:
             status_line = status_line.replace(b"HTTP/1.1", b"HTTP/1.0", 1)
@@ -249,9 +252,9 @@ class HttpServer:
         if reply.cache_policy is not None and keep_alive and not reply.parts:
             # The contact to the leader is part of a cached response, except for stale reads: they state the current one.
             start = status_line if reply.cache_policy.stale else status_line + reply.leader_headers
-            cached = CachedResponse(start, rest, reply.cache_policy, reply.index, reply.sample)
+            cached = CachedResponse(start, rest + large_body, reply.cache_policy, reply.index, reply.sample)
         data = status_line + date_header() + reply.leader_headers + rest
-        return EncodedResponse(data, keep_alive, reply.parts if with_body else (), cached)
+        return EncodedResponse(data, keep_alive, (large_body,) if large_body else reply.parts if with_body else (), cached)
 
     async def _process(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Reply | StreamResponse:
         """Check the access rules, call the handler of `request`, and return its reply. `found` is None if not known yet."""

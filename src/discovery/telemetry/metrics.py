@@ -315,6 +315,8 @@ class Metrics:
         self.rpc_cross_dc = self._counter("rpc.cross-dc", "Requests sent to another datacenter")
         self.rpc_raft_handoff = self._counter("rpc.raft_handoff", "Raft connections accepted")
         self.rpc_queries_blocking = self._gauge("rpc.queries_blocking", "Number of waiting blocking queries")
+        self.responses_bytes = self._gauge("responses.bytes", "Memory counted for large responses that are built or not sent yet")
+        self.responses_waiting = self._gauge("responses.waiting", "Number of large responses that wait for memory")
         self.rpc_subscriptions = self._gauge("rpc.subscriptions", "Number of open subscriptions to the health of a service")
         self.rpc_consistent_read = self._sample("rpc.consistentRead", "Time to confirm leadership for a consistent read")
         self.client_rpc = self._counter("client.rpc", "Requests from this agent to servers")

@@ -5,12 +5,13 @@ import logging
 import math
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 from discovery.http.request.parser import RequestParser
 from discovery.model.limits import MemoryBudget
 from discovery.tasks import Pauses
+from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -27,7 +28,6 @@ WRITE_TIMEOUT_SECONDS: Final = 60.0
 """Time after which a connection is closed if its client reads nothing of a response."""
 REFUSAL_TIMEOUT_SECONDS: Final = 5.0
 """Time that a refused client has to send its request, and then to read the response and to disconnect."""
-_WRITE_BYTES: Final = 1 << 20
 
 
 class BaseConnection(asyncio.Protocol, ABC):
@@ -163,15 +163,21 @@ class BaseConnection(asyncio.Protocol, ABC):
         if not self._transport.is_closing():
             self._transport.write(data)
 
-    async def write_parts(self, parts: Iterable[bytes]) -> None:
-        """Write a long body as fast as the client reads it, with pauses for other requests. Raises `ConnectionResetError`."""
+    async def write_parts(self, parts: Iterable[bytes], on_progress: Callable[[], None] = lambda: None) -> None:
+        """Write a long body as fast as the client reads it, with pauses for other requests. Raises `ConnectionResetError`.
+
+        `on_progress` is called before each write and each wait for the client.
+        """
         pauses = Pauses()
         for data in parts:
             part = memoryview(data)
-            for start in range(0, len(part), _WRITE_BYTES):
+            for start in range(0, len(part), LARGE_BYTES):
+                on_progress()
                 if not self.is_writable:
                     await self._wait_until_writable()
-                self.write(part[start : start + _WRITE_BYTES])
+                end = start + LARGE_BYTES
+                # A view of the last bytes would keep the whole body in memory, until the client reads them.
+                self.write(part[start:end] if end < len(part) else data[start:])
                 await pauses.pause_if_due()
             await pauses.pause_if_due()
 

@@ -15,7 +15,8 @@ know its private state to use a connection alternately with it.
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -30,7 +31,7 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
-from discovery.http.response.reply import date_header, encode_response
+from discovery.http.response.reply import LazyParts, date_header, encode_response
 from discovery.http.routes import Route
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
@@ -44,6 +45,7 @@ from discovery.tasks import (
     runtime,
     start_task,
 )
+from discovery.tasks.response_memory import LARGE_BYTES, Share, response_share
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -81,7 +83,7 @@ class EncodedResponse(msgspec.Struct, gc=False):
 
     data: bytes
     keep_alive: bool
-    parts: Iterable[bytes] = ()
+    parts: Sequence[bytes] | LazyParts = ()
     cached: CachedResponse | None = None
 
 
@@ -284,7 +286,7 @@ class Connection(BaseConnection):
         self._close_after_request()
 
     def abort(self, reason: str) -> None:
-        """End the connection because all requests together need too much memory."""
+        """End the connection because all requests or responses together need too much memory."""
         _limited_log.warning("closing HTTP connection", client=self.remote, reason=reason)
         if self._body is not None and self._request is not None and not self._request.streams_body:
             self._refuse(429, f"Too many large requests, try again later: {reason}")
@@ -361,7 +363,9 @@ class Connection(BaseConnection):
             if data.startswith(b"GET "):
                 fast_path = self._fast_path
                 cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
-                if cached is not None and (response := fast_path.encode(cached)) is not None and self.admit():
+                # A large response is sent in parts, for which there must be a request in progress.
+                response = None if cached is None or len(cached.rest) > LARGE_BYTES else fast_path.encode(cached)
+                if cached is not None and response is not None and self.admit():
                     self.send_cached(cached, response, data)
                     return
                 if key_requests is not None:
@@ -493,12 +497,15 @@ class Connection(BaseConnection):
         """Cache the response if possible, and send it up to a long body."""
         if response.cached is not None and request.cache_key is not None and self._fast_path.is_current(request):
             self._cache(request.cache_key, response.cached)
+        # It has its own copy of the body, which must not wait for a slow client.
+        response.cached = None
         self.write(response.data)
 
     async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
         is_request_counted.set(self._is_counted)
+        response_share.set(share := Share(self.remote))
         try:
             assert pending is not None, "aiohttp processes the request already"
             audit = self._guard.audit
@@ -508,7 +515,7 @@ class Connection(BaseConnection):
             else:
                 self._send(request, response)
                 if response.parts:
-                    await self.write_parts(response.parts)
+                    await self._write_body(share, response.parts)
         except BaseException as error:
             if self._request is request:
                 self.close()
@@ -517,9 +524,24 @@ class Connection(BaseConnection):
             _log.debug("client closed the connection", extra=fields(client=self.remote, error=error))
             return False
         finally:
+            share.close()
             if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
                 subscribers.repeat_queries()
         return self._end_response(bool(response.keep_alive))
+
+    async def _write_body(self, share: Share, parts: Sequence[bytes] | LazyParts) -> None:
+        """Write a body. If it is large, count it in the agent's limit meanwhile. Raises `ConnectionResetError`."""
+        body, size = (parts, parts.size) if isinstance(parts, LazyParts) else (parts[0], sum(map(len, parts)))
+        if size <= LARGE_BYTES:
+            share.release()
+            await self.write_parts(parts)
+        else:
+            share.on_stall = self._on_stall
+            await self.write_parts(parts, partial(share.hold, body, size))
+
+    def _on_stall(self) -> None:
+        if not self.is_writable:
+            self.abort("the client does not read a large response, and other responses need the memory")
 
     def _end_response(self, keep_alive: bool) -> bool:
         """Continue after the response. Return whether the connection remains open."""
@@ -540,11 +562,28 @@ class Connection(BaseConnection):
         if self._accepts_requests:
             self._process(data + self._unread)
 
-    def send_response(self, response: bytes) -> None:
+    def send_response(self, response: bytes, shared_end: bytes = b"") -> None:
+        """Send a response of the fast path. `shared_end` equals its end, and is the same object for other connections."""
         if self._event is not None:
             self._finish_event(read_status(response))
         if not self._transport.is_closing():
+            if len(response) > LARGE_BYTES and self._request is not None:
+                body = shared_end or response
+                self._task = start_task(self._send_large(response[: -len(body)], body))
+                return
             self._transport.write(response)
+        self._end_request()
+
+    async def _send_large(self, head: bytes, body: bytes) -> None:
+        """Send a response in parts. The transport would hold all of it, and with TLS a copy for each connection."""
+        share = Share(self.remote)
+        try:
+            self.write(head)
+            await self._write_body(share, (body,))
+        except ConnectionError:
+            return
+        finally:
+            share.close()
         self._end_request()
 
     def _end_request(self) -> None:
@@ -661,7 +700,7 @@ class Connection(BaseConnection):
             log.finished("GET", target, self.remote, read_status(response))
         self._blocking_query = None
         self._fast_path.count_hit(cached)
-        self.send_response(response)
+        self.send_response(response, cached.rest)
 
     def _cache(self, key: str, cached: CachedResponse) -> None:
         """Cache the response of a handler, and send it to the blocking queries that wait for it."""

@@ -32,6 +32,7 @@ from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists, runtime
+from discovery.tasks.response_memory import response_share
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, run_decoder
@@ -453,6 +454,8 @@ class RequestContext:
         else:
             response.enable_chunked_encoding()
         self.streaming = True
+        # A stream may have no end, and is paced by its client.
+        response_share.get().close()
         assert self.request.aiohttp is not None
         await response.prepare(self.request.aiohttp)
         return response

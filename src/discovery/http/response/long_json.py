@@ -13,6 +13,7 @@ import msgspec
 from discovery.model.records import Record
 from discovery.model.requests import NodeInfo
 from discovery.tasks import Pauses
+from discovery.tasks.response_memory import LARGE_BYTES, NoRoom, Share, response_share
 
 from .reply import LazyParts, to_json
 
@@ -29,14 +30,29 @@ _ENCODED_PLACEHOLDER: Final = to_json(_PLACEHOLDER)
 
 
 async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | LazyParts:
-    """Return `to_json(value)` in one or more parts."""
+    """Return `to_json(value)` in one or more parts. Wait if it is large, and the agent has no room for it."""
+    share = response_share.get()
+    while True:
+        try:
+            return await _encode_within(share, value, pretty=pretty)
+        except NoRoom:
+            pass
+        await share.acquire()
+
+
+async def _encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes] | LazyParts:
     if _count_rows(value) <= _MAX_ROWS:
-        return [to_json(value, pretty=pretty)]
+        data = to_json(value, pretty=pretty)
+        if len(data) > LARGE_BYTES and not share.try_acquire():
+            raise NoRoom
+        return [data]
     pauses = Pauses()
     parts: list[bytes] = []
     size, is_held = 0, True
     for part in _encode_parts(value, pretty=pretty):
         size += len(part)
+        if part and size > LARGE_BYTES and not share.try_acquire():
+            raise NoRoom
         if size > _MAX_HELD_BYTES and type(value) is list:
             parts, is_held = [], False
         elif part:

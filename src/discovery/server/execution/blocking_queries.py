@@ -20,6 +20,7 @@ from discovery.model.requests import QueryOptions
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
+from discovery.tasks.response_memory import response_share
 
 T = TypeVar("T")
 
@@ -106,6 +107,7 @@ class BlockingQueries:
                 # While the query waits, it must not hold a long list.
                 index, watch = result.index, watches.watch(result.topics)
                 del result
+                response_share.get().release()
                 if min_index > self._store.index and await self._is_from_other_cluster(min_index, deadline):
                     min_index = first_index
                 if index <= min_index:

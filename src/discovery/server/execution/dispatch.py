@@ -40,8 +40,9 @@ from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
-from discovery.tasks import interrupted_by, join_in_steps, run_in_steps, runtime
+from discovery.tasks import interrupted_by, run_in_steps, runtime
 from discovery.tasks.authors import track_author
+from discovery.tasks.response_memory import NoRoom, response_share
 from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
@@ -49,7 +50,7 @@ from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
 from .selection import has_selection, read_selected
 from .shared_results import Reading, SharedQuery, SharedResults
-from .store_reads import LongRead, LongReadLimit, StoreRead
+from .store_reads import LongRead, LongReadLimit, StoreRead, join_rows
 
 RPC_HOLD_TIME = 7.0
 """Seconds for which a request waits for a leader (Consul's `rpc_hold_timeout`)."""
@@ -525,18 +526,29 @@ class Dispatcher:
             async with self._long_reads.acquire():
                 return await query()
 
+        async def read_list() -> Reading:
+            async with self._long_reads.acquire():
+                if (reading := await find_shared()) is not None:
+                    return reading
+                result = await query()
+                watch, read_at = store.watches.watch(result.topics), self._shared.count()
+                joined = QueryResult(result.index, read.convert(await join_rows(result.value)), result.topics)
+                return Reading(joined, watch) if shared is None else shared.add(joined, watch, read_at)
+
         if request.min_query_index:
             # The result is dropped: thousands of reads may wait for the limit, and each result holds a view of the store.
             await self._blocking_queries.run_long(
                 query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm
             )
-        async with self._long_reads.acquire():
-            if (reading := await find_shared()) is not None:
+        share = response_share.get()
+        while True:
+            with suppress(NoRoom):
+                reading = await read_list()
+                if reading.shared is not None:
+                    # The query may wait for the encoding of an identical one, which needs the room.
+                    share.release()
                 return reading
-            result = await query()
-            watch, read_at = store.watches.watch(result.topics), self._shared.count()
-            joined = QueryResult(result.index, read.convert(await join_in_steps(result.value)), result.topics)
-            return Reading(joined, watch) if shared is None else shared.add(joined, watch, read_at)
+            await share.acquire()
 
     def _count_lookup(self, method: str, service: str, *, found: bool) -> None:
         queries, not_found = self._lookups[method]

@@ -12,7 +12,8 @@ from discovery.model.query import QueryResult
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import client_address
+from discovery.tasks import Pauses, client_address
+from discovery.tasks.response_memory import NoRoom, response_share
 from discovery.transport.rpc.backlog import caller_backlog
 
 from .selection import Selection
@@ -20,6 +21,8 @@ from .selection import Selection
 _MAX_READS: Final = 4
 """All reads share one processor, so more of them would only need more memory."""
 _MAX_READS_PER_CLIENT: Final = 2
+_LARGE_ROWS: Final = 4096
+"""Length above which a list counts as a large response before it is encoded."""
 
 
 def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
@@ -75,6 +78,18 @@ class LongReadLimit:
                     return
             # A connection that does not read must not occupy a slot.
             await backlog.accepts_long_reply.wait()
+
+
+async def join_rows(chunks: Chunks[Any]) -> list[Any]:
+    """Return the rows of all chunks, with pauses. Raises `NoRoom`."""
+    pauses, share = Pauses(), response_share.get()
+    rows: list[Any] = []
+    for chunk in chunks:
+        rows += chunk
+        if len(rows) > _LARGE_ROWS and not share.try_acquire():
+            raise NoRoom
+        await pauses.pause_if_due()
+    return rows
 
 
 def as_list(result: QueryResult[Any]) -> QueryResult[Any]:

@@ -1,23 +1,30 @@
 """Replies of one RPC connection that the client has not read yet.
 
 A client can request long replies on thousands of streams and read none of them. So a reply is encoded only as fast as the client
-reads, and the rows that wait for this count as memory of the connection (`RpcBuffers`).
+reads, and the rows that wait for this count as memory of the connection (`RpcBuffers`). The large reply of a query also needs
+room in the limit of the whole agent (`tasks/response_memory.py`).
 """
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import aclosing, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from discovery.model.delegate import SharedResult
-from discovery.tasks import get_scheduler, release_in_steps
+from discovery.model.requests import QueryMeta
+from discovery.tasks import get_scheduler, release_in_steps, response_memory, runtime
+from discovery.tasks.response_memory import LARGE_BYTES, response_share
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
 
 from .buffers import MAX_TOTAL_BYTES, RpcBuffers
 from .long_messages import encode_in_parts
+
+_limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 _MAX_UNSENT_BYTES: Final = 4 << 20
 """Size of the encoded replies from which further ones are not encoded yet."""
@@ -27,7 +34,7 @@ _ROW_BYTES: Final = 32
 """Estimated memory for one row of a reply that is not encoded yet. The row shares most of its data with the store."""
 _SHORT_REPLY_BYTES: Final = 64 * _ROW_BYTES
 _MAX_LONG_REPLIES: Final = 8
-"""Number of longer replies whose parts alternate. The client has to store all of them until they are complete."""
+"""Number of longer replies whose parts alternate, of those that need no room. The client stores them until they are complete."""
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
@@ -54,6 +61,8 @@ class Backlog:
         self.large_updates = asyncio.Semaphore(2)
         """Limit for the large updates of subscriptions that are sent at one time."""
         self._is_resuming = False
+        self._progress_at = 0.0
+        """Time at which the first call in `_waiting` has become the first."""
         self.accepts_long_reply = asyncio.Event()
         """Set while few rows wait to be encoded."""
         self.accepts_long_reply.set()
@@ -75,16 +84,28 @@ class Backlog:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
         size = min(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES, _MAX_COUNTED_BYTES)
         shared = self.take_shared(reply)
+        # A shared encoding exists once for all. Other replies than those of queries may contain the results of writes.
+        needs_room = shared is None and isinstance(reply, QueryMeta)
+        share, part_count = response_share.get(), 0
+        share.on_stall = self._on_stall
         self._add_waiting(size)
         try:
-            async with self._long_replies if size > _SHORT_REPLY_BYTES else nullcontext():
-                await self._wait_for_time_and_space()
-                part_count = 0
-                async for part in encode_in_parts(reply, shared):
-                    if part_count:
-                        await self._wait_with_part(sum(map(len, part)))
-                    yield part
-                    part_count += 1
+            async with self._long_replies if size > _SHORT_REPLY_BYTES and not needs_room else nullcontext():
+                while not part_count:
+                    await self._wait_for_time_and_space()
+                    async with aclosing(encode_in_parts(reply, shared)) as parts:
+                        async for part in parts:
+                            part_bytes = sum(map(len, part))
+                            has_room = not needs_room or part_bytes < LARGE_BYTES or share.try_acquire()
+                            if part_count:
+                                await self._wait_with_part(part_bytes)
+                            elif not has_room:
+                                del part
+                                break
+                            yield part
+                            part_count += 1
+                    if not part_count:
+                        await share.acquire()
             if part_count > 1:
                 await release_in_steps(reply)
         finally:
@@ -109,6 +130,16 @@ class Backlog:
         self._report_size()
         if self._waiting and not self._is_resuming and self._has_space():
             self._resume_next()
+
+    def _on_stall(self) -> None:
+        """Close the connection if its client reads nothing. A reply may also stall because it waits behind others."""
+        is_stalled = self._waiting and runtime.monotonic() - self._progress_at >= response_memory.STALL_SECONDS
+        if is_stalled and self._connection is not None and not self._connection.closing:
+            _limited_log.warning(
+                "closing connection, the client does not read its RPC replies, and other replies need the memory",
+                peer=self._connection.peer,
+            )
+            self._connection.transport.abort()
 
     def close(self) -> None:
         """Stop counting the replies, because the connection is closed."""
@@ -150,6 +181,8 @@ class Backlog:
     async def _wait_for_space(self) -> None:
         if self._waiting or not self._has_space():
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            if not self._waiting:
+                self._progress_at = runtime.monotonic()
             self._waiting.append(resumed)
             await resumed
 
@@ -159,6 +192,7 @@ class Backlog:
             self._waiting.popleft()
         self._is_resuming = bool(self._waiting) and self._has_space()
         if self._is_resuming:
+            self._progress_at = runtime.monotonic()
             self._waiting.popleft().set_result(None)
             asyncio.get_running_loop().call_soon(self._resume_next)
 

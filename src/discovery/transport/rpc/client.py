@@ -9,16 +9,19 @@ import asyncio
 import itertools
 import logging
 import ssl
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Generic
 
 import msgspec
 
 from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.model.query import is_blocking
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.tasks import cancel_task, load_module, start_task
+from discovery.tasks.response_memory import LARGE_BYTES, NoRoom, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
@@ -101,6 +104,8 @@ class RpcPool:
         self._connections: dict[str, ServerConnection] = {}
         self._dials: dict[str, _Dial] = {}
         """Attempts to connect, by address."""
+        self._large_queries: Counter[tuple[str, bytes]] = Counter()
+        """Methods and requests that wait for room. An equal one waits at once, so that the server executes it only once."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
 
@@ -110,7 +115,10 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
-        reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+        if isinstance(request, QueryOptions) and not method.write:
+            reply = await self._query(address, method, request, timeout)
+        else:
+            reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
         if not isinstance(reply, QueryMeta) or reply.consistency_level:
             return reply
         # Consul's servers leave this field to the agent that sent the request. The higher levels need a leader, but the empty
@@ -119,8 +127,37 @@ class RpcPool:
             msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
         return reply
 
-    async def call_encoded(self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None) -> Reply:
-        """Call a method like `call`, with a request that is already encoded. Raises `RpcError` and `NoReply`."""
+    async def _query(self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None) -> Reply:
+        """Call a read. If this agent has no room for a large reply, cancel the call, and repeat it when there is.
+
+        To stop reading the stream instead would fill the server's buffer for this connection, and delay all other replies.
+        """
+        share, body = response_share.get(), go_msgpack.encode(request)
+        if is_blocking(request):
+            share.release()
+        elif (method, body) in self._large_queries:
+            await self._wait_for_room(share, (method, body))
+        while True:
+            with suppress(NoRoom):
+                return await self.call_encoded(address, method, body, timeout, share)
+            await self._wait_for_room(share, (method, body))
+            if is_blocking(request):
+                # The wait is over, also if the data has not changed.
+                body = go_msgpack.encode(msgspec.structs.replace(request, max_query_time=1))
+
+    async def _wait_for_room(self, share: Share, query: tuple[str, bytes]) -> None:
+        self._large_queries[query] += 1
+        try:
+            await share.acquire()
+        finally:
+            self._large_queries[query] -= 1
+            if not self._large_queries[query]:
+                del self._large_queries[query]
+
+    async def call_encoded(
+        self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None, share: Share | None = None
+    ) -> Reply:
+        """Call a method like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `NoRoom`."""
         connection = self._connections.get(address)
         try:
             async with asyncio.timeout(timeout):
@@ -129,7 +166,7 @@ class RpcPool:
                     return await self._call_consul(connection, method, body)
                 if method == OPERATOR_TRANSFER_LEADER and await self._is_consul(connection):
                     return await self._transfer_consul_leader(address, method, body)
-                reply = await connection.call(next(self._sequence_numbers), method, body)
+                reply = await connection.call(next(self._sequence_numbers), method, body, share)
         except TimeoutError as error:
             sent = connection is not None
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
@@ -268,11 +305,12 @@ class RpcPool:
 class _Stream:
     """Stream for calls. `reply` is the reply that the current call waits for, or None."""
 
-    __slots__ = ("parser", "reply")
+    __slots__ = ("parser", "reply", "share")
 
     def __init__(self, max_reply: int) -> None:
         self.parser = msgpack_rpc.MessageParser(max_reply)
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
+        self.share: Share | None = None
 
 
 class ReplyReader(Generic[Reply]):
@@ -357,13 +395,13 @@ class ServerConnection(MultiplexedConnection):
         """IDs of the streams without a call."""
         self._last_used = asyncio.get_running_loop().time()
 
-    async def call(self, number: int, method: str, body: bytes) -> bytes | memoryview:
-        """Send an encoded request, and return the encoded reply. Raises `RpcError` and `NoReply`."""
+    async def call(self, number: int, method: str, body: bytes, share: Share | None = None) -> bytes | memoryview:
+        """Send an encoded request, and return the encoded reply. Raises `RpcError`, `NoReply`, and `NoRoom` for `share`."""
         if self.closing or not (self._idle or self.session.can_open_stream):
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
-        stream.reply = asyncio.get_running_loop().create_future()
+        stream.reply, stream.share = asyncio.get_running_loop().create_future(), share
         self._send_request(stream_id, number, method, body)
         try:
             message = await stream.reply
@@ -371,7 +409,7 @@ class ServerConnection(MultiplexedConnection):
             self._reset_stream(stream_id)
             raise
         finally:
-            stream.reply = None
+            stream.reply = stream.share = None
             self._last_used = asyncio.get_running_loop().time()
         return self._handle_reply(stream_id, number, message)
 
@@ -457,6 +495,12 @@ class ServerConnection(MultiplexedConnection):
             messages = stream.parser.feed(data)
         except msgpack_rpc.MalformedStream as error:
             self._abort(str(error))
+            return
+        if stream.share is not None and stream.parser.partial_bytes >= LARGE_BYTES and not stream.share.try_acquire():
+            stream.parser.clear()
+            self._reset_stream(stream_id)
+            if stream.reply is not None and not stream.reply.done():
+                stream.reply.set_exception(NoRoom())
             return
         self.session.extend_window(stream_id, len(data))
         if not messages:

@@ -1,6 +1,6 @@
 """Encoding and decoding of long RPC messages with pauses, so that they do not block the event loop."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from typing import Final, TypeVar, cast
 
 import msgspec
@@ -15,7 +15,7 @@ _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts of a long message."""
 
 
-async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncIterator[list[bytes]]:
+async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncGenerator[list[bytes], None]:
     """Encode the body of a message in one or more parts. Their chunks are not joined, because many messages may share them."""
     pauses = Pauses()
     pending: list[bytes] = []

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.methods import Method
 from discovery.tasks import OrderedSet, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
+from discovery.tasks.response_memory import Share, response_share
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -228,8 +229,11 @@ class RpcServer:
             return self._dispatch(method, request)
 
         part_count = 0
+        response_share.set(share := Share(client_address.get()))
         try:
             if method is not None and name in self._streams:
+                # A stream has no end, and is paced by its client.
+                share.close()
                 self.blocking_streams[output] = header.cluster_id
                 await self._streams[name](await self._decode_request(body, method), ReplyStream(output, header))
                 return False
@@ -254,6 +258,7 @@ class RpcServer:
                 return False
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error) or type(error).__name__))
         finally:
+            share.close()
             self.blocking_streams.pop(output, None)
         return True
 
@@ -346,7 +351,7 @@ class _CallQueue:
             self._queued_bytes += len(message.body)
         if self._queue and self._task is None:
             self._connection.confirm()
-            self._task = start_task(self._execute_queue(), context=self._context)
+            self._task = start_task(self._execute_queue(), context=self._context.copy())
         if self._queue:
             self._unconsumed_bytes += len(data)
         else:

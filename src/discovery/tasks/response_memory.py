@@ -1,0 +1,231 @@
+"""One limit for the memory of all large responses that an agent builds or has not sent yet, over HTTP and RPC.
+
+Each request has a `Share`, which is empty at first. Code that finds a result to be large calls `try_acquire`. If that fails, it
+drops what it has built, awaits `acquire`, and starts again. So small responses never wait, and a request that waits holds little.
+Work without a share, such as Raft, gossip and DNS, is not affected.
+
+The size of a response is unknown until it is complete, so it counts as a quarter of the limit. No response counts more, so that
+each can be sent. One client gets half of the limit, and the clients that wait alternate. A body that exists already, as in a
+cache, is sent at once. It is counted, but takes no room from others: repeated reads of it could otherwise delay them for ever.
+
+A share without progress is ended when others need its room. So neither a client that does not read nor a silent server can stop
+other responses, and two agents cannot wait for each other for ever.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from contextvars import Context, ContextVar
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from . import OrderedSet, runtime
+
+MAX_BYTES: Final = 32 << 20
+SHARE_BYTES: Final = MAX_BYTES // 4
+_CLIENT_BYTES: Final = MAX_BYTES // 2
+LARGE_BYTES: Final = 256 * 1024
+"""Size above which a response needs room."""
+STALL_SECONDS = 5.0
+"""Time without progress after which a share may be ended."""
+_CHECKS_PER_STALL: Final = 5
+
+
+class NoRoom(Exception):
+    """A result is large, and `Share.try_acquire` has failed."""
+
+
+class _Block:
+    """Counted memory, and the number of shares that use it. It takes the room of `client`, unless that is None."""
+
+    __slots__ = ("client", "key", "size", "users")
+
+    def __init__(self, key: int, client: str | None, size: int) -> None:
+        self.key, self.client, self.size, self.users = key, client, size, 0
+
+
+class Share:
+    """Part of the limit that one request of `client` uses. Its creator must call `close`.
+
+    If it is ended because it has no progress, it stops counting, and `on_stall` is called. That should close the connection if
+    the client does not read.
+    """
+
+    __slots__ = ("admitted", "client", "is_admitted", "is_closed", "memory", "on_stall", "progress_at")
+
+    def __init__(self, client: str) -> None:
+        self.client = client
+        self.is_admitted = self.is_closed = False
+        self.memory: ResponseMemory | None = None
+        """None until the response proves to be large."""
+        self.admitted: asyncio.Event | None = None
+        """Event for which `acquire` waits."""
+        self.on_stall: Callable[[], None] | None = None
+        self.progress_at = 0.0
+
+    def try_acquire(self) -> bool:
+        """Return whether the request may build a large response now. After a success, each further call records progress."""
+        return self.is_closed or self._get_memory().try_admit(self)
+
+    async def acquire(self) -> None:
+        """Wait until the request may build a large response. Several tasks of a request may wait together."""
+        if not self.try_acquire():
+            if self.admitted is None:
+                self.admitted = asyncio.Event()
+                self._get_memory().enqueue(self)
+            await self.admitted.wait()
+
+    def hold(self, body: object, size: int) -> None:
+        """Count a finished `body` instead of the estimate, also without room. The same object counts once for all requests."""
+        if not self.is_closed:
+            self._get_memory().count(self, id(body), min(size, SHARE_BYTES))
+
+    def release(self) -> None:
+        """Give the room back, because the request holds no large result now. It may acquire it again."""
+        if self.memory is not None:
+            self.is_admitted = False
+            self.memory.uncount(self)
+
+    def close(self) -> None:
+        """End the share. Tasks that have inherited it and outlive the request continue without a limit."""
+        self.is_closed, self.on_stall = True, None
+        if self.memory is not None:
+            self.memory.dequeue(self)
+            self.release()
+
+    def _get_memory(self) -> "ResponseMemory":
+        if self.memory is None:
+            self.memory = get_response_memory()
+        return self.memory
+
+
+class ResponseMemory:
+    """Shares of one agent. Requests use it through `Share`."""
+
+    def __init__(self) -> None:
+        self.used_bytes = 0
+        self._reserved_bytes = 0
+        """Part of `used_bytes` that admitted shares have added."""
+        self._reserved_by_client: Counter[str] = Counter()
+        self._blocks: dict[int, _Block] = {}
+        self._holders: dict[Share, _Block] = {}
+        self._waiting: dict[str, OrderedSet[Share]] = {}
+        """Waiting shares by client. The first client is the next."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def waiting_count(self) -> int:
+        return sum(map(len, self._waiting.values()))
+
+    def try_admit(self, share: Share) -> bool:
+        # Waiting shares get all room at once, so this cannot take theirs.
+        if not (share.is_admitted or self._has_room(share.client)):
+            return False
+        share.is_admitted, share.progress_at = True, runtime.monotonic()
+        if share not in self._holders:
+            self._add(share, id(share), SHARE_BYTES)
+            self._update_timer()
+        return True
+
+    def enqueue(self, share: Share) -> None:
+        self._waiting.setdefault(share.client, OrderedSet()).add(share)
+        self._update_timer()
+
+    def dequeue(self, share: Share) -> None:
+        if share.admitted is not None:
+            shares = self._waiting[share.client]
+            del shares[share]
+            if not shares:
+                del self._waiting[share.client]
+            share.admitted.set()
+            share.admitted = None
+
+    def count(self, share: Share, key: int, size: int) -> None:
+        share.progress_at = runtime.monotonic()
+        if share not in self._holders or self._holders[share].key != key:
+            self._remove(share)
+            self._add(share, key, size)
+            self._admit_waiting()
+
+    def uncount(self, share: Share) -> None:
+        self._remove(share)
+        self._admit_waiting()
+
+    def _add(self, share: Share, key: int, size: int) -> None:
+        block = self._blocks.get(key)
+        if block is None:
+            block = self._blocks[key] = _Block(key, share.client if share.is_admitted else None, size)
+            self._change(block.client, size)
+        block.users += 1
+        self._holders[share] = block
+
+    def _remove(self, share: Share) -> None:
+        block = self._holders.pop(share, None)
+        if block is None:
+            return
+        block.users -= 1
+        if not block.users:
+            del self._blocks[block.key]
+            self._change(block.client, -block.size)
+
+    def _change(self, client: str | None, size: int) -> None:
+        self.used_bytes += size
+        if client is not None:
+            self._reserved_bytes += size
+            self._reserved_by_client[client] += size
+            if not self._reserved_by_client[client]:
+                del self._reserved_by_client[client]
+
+    def _is_full(self) -> bool:
+        return self._reserved_bytes + SHARE_BYTES > MAX_BYTES
+
+    def _has_room(self, client: str) -> bool:
+        return not self._is_full() and self._reserved_by_client[client] + SHARE_BYTES <= _CLIENT_BYTES
+
+    def _admit_waiting(self, *, newest_first: bool = False) -> None:
+        while not self._is_full() and (client := next(filter(self._has_room, self._waiting), None)) is not None:
+            shares = self._waiting[client] = self._waiting.pop(client)
+            share = next(reversed(shares) if newest_first else iter(shares))
+            self.dequeue(share)
+            self.try_admit(share)
+        self._update_timer()
+
+    def _update_timer(self) -> None:
+        is_needed = bool(self._waiting) or self.used_bytes > MAX_BYTES
+        if is_needed and self._timer is None:
+            # The present context refers to the connection of a client.
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(STALL_SECONDS / _CHECKS_PER_STALL, self._end_stalled, context=Context())
+        elif not is_needed and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _end_stalled(self) -> None:
+        self._timer = None
+        stalled_before = runtime.monotonic() - STALL_SECONDS
+        is_exceeded, is_full = self.used_bytes > MAX_BYTES, self._is_full()
+        for share, block in list(self._holders.items()):
+            delays_others = block.client is not None and (is_full or block.client in self._waiting)
+            if share.progress_at <= stalled_before and (is_exceeded or delays_others):
+                self._remove(share)
+                if share.on_stall is not None:
+                    share.on_stall()
+        # Programs on one host have the same address. The older requests are more likely from the one that has stalled.
+        self._admit_waiting(newest_first=True)
+
+
+_NO_SHARE: Final = Share("")
+_NO_SHARE.close()
+response_share: Final[ContextVar[Share]] = ContextVar("response_share", default=_NO_SHARE)
+"""Share of the request for which a task works."""
+
+_memories: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ResponseMemory]] = WeakKeyDictionary()
+
+
+def get_response_memory() -> ResponseMemory:
+    """Return the limit of the running event loop."""
+    loop = asyncio.get_running_loop()
+    memory = _memories.get(loop)
+    if memory is None:
+        memory = _memories[loop] = ResponseMemory()
+    return memory
