@@ -19,7 +19,7 @@ from contextvars import Context, ContextVar
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from . import OrderedSet, runtime
+from . import OrderedSet
 
 MAX_BYTES: Final = 32 << 20
 SHARE_BYTES: Final = MAX_BYTES // 4
@@ -121,7 +121,7 @@ class ResponseMemory:
         # Waiting shares get all room at once, so this cannot take theirs.
         if not (share.is_admitted or self._has_room(share.client)):
             return False
-        share.is_admitted, share.progress_at = True, runtime.monotonic()
+        share.is_admitted, share.progress_at = True, asyncio.get_running_loop().time()
         if share not in self._holders:
             self._add(share, id(share), SHARE_BYTES)
             self._update_timer()
@@ -141,7 +141,7 @@ class ResponseMemory:
             share.admitted = None
 
     def count(self, share: Share, key: int, size: int) -> None:
-        share.progress_at = runtime.monotonic()
+        share.progress_at = asyncio.get_running_loop().time()
         if share not in self._holders or self._holders[share].key != key:
             self._remove(share)
             self._add(share, key, size)
@@ -202,7 +202,7 @@ class ResponseMemory:
 
     def _end_stalled(self) -> None:
         self._timer = None
-        stalled_before = runtime.monotonic() - STALL_SECONDS
+        stalled_before = asyncio.get_running_loop().time() - STALL_SECONDS
         is_exceeded, is_full = self.used_bytes > MAX_BYTES, self._is_full()
         for share, block in list(self._holders.items()):
             delays_others = block.client is not None and (is_full or block.client in self._waiting)

@@ -133,7 +133,7 @@ class Backlog:
 
     def _on_stall(self) -> None:
         """Close the connection if its client reads nothing. A reply may also stall because it waits behind others."""
-        is_stalled = self._waiting and runtime.monotonic() - self._progress_at >= response_memory.STALL_SECONDS
+        is_stalled = self._waiting and runtime.monotonic() - self._progress_at >= response_memory.STALL_SECONDS / 2
         if is_stalled and self._connection is not None and not self._connection.closing:
             _limited_log.warning(
                 "closing connection, the client does not read its RPC replies, and other replies need the memory",

@@ -1,0 +1,98 @@
+"""Large responses to clients that do not read need limited memory, and do not stop other responses."""
+
+import asyncio
+import socket
+
+import pytest
+
+from discovery.http.response.reply import to_json
+from discovery.model import methods
+from discovery.model.records import DirEntry
+from discovery.model.requests import IndexedDirEntries
+from discovery.tasks import response_memory
+from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
+from tests.http.conftest import ApiHarness, Client, encode_request
+from tests.http.fakes import META, FakeWatch
+from tests.server.rig import wait_until
+
+LIST = "/v1/kv/?recurse"
+
+
+@pytest.fixture(autouse=True)
+def _long_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response_memory, "STALL_SECONDS", 3600.0)
+
+
+def set_list(api: ApiHarness, rows: int, size: int) -> bytes:
+    """Let the list have values of `size` bytes in total, and return its JSON."""
+    entries = [DirEntry(key="k", value=bytes(size // rows))] * rows
+    api.delegate.replies[methods.KVS_LIST] = IndexedDirEntries(entries=entries, **META)
+    return to_json(entries)
+
+
+async def request_without_reading(api: ApiHarness, count: int) -> list[Client]:
+    clients = [await api.connect() for _ in range(count)]
+    assert api.server._connections is not None
+    connections = api.server._connections.connections
+    await wait_until(lambda: len(connections) >= count, "the connections")
+    for connection in connections:
+        # The kernel would accept several megabytes.
+        connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+    for client in clients:
+        client.send(encode_request("GET", LIST))
+    return clients
+
+
+@pytest.mark.parametrize("rows", [8, 500])
+async def test_large_responses_wait_for_room_and_others_do_not(api: ApiHarness, rows: int) -> None:
+    expected, memory = set_list(api, rows, 4 << 20), get_response_memory()
+    clients = await request_without_reading(api, 6)
+    await wait_until(lambda: memory.waiting_count == 4, "the limit")
+    assert memory.used_bytes <= MAX_BYTES // 2
+    other_host = Client(*await asyncio.open_connection(*api.server.addresses[0], local_addr=("127.0.0.2", 0)))
+    assert (await other_host.request("GET", LIST)).body == expected
+    other_host.writer.close()
+    small = set_list(api, rows, 10_000)
+    assert (await (await api.connect()).request("GET", LIST)).body == small
+    assert memory.waiting_count == 4
+    assert [response.body == expected for response in await asyncio.gather(*(each.receive() for each in clients))] == [True] * 6
+    await wait_until(lambda: not memory.used_bytes, "the end of the responses")
+
+
+async def test_clients_that_leave_free_their_room(api: ApiHarness) -> None:
+    set_list(api, 500, 4 << 20)
+    clients, memory = await request_without_reading(api, 4), get_response_memory()
+    await wait_until(lambda: memory.waiting_count == 2, "the limit")
+    for client in clients:
+        client.writer.transport.abort()
+    await wait_until(lambda: not memory.used_bytes and not memory.waiting_count, "the end of the requests")
+
+
+async def test_client_that_does_not_read_gets_an_error_if_another_one_waits(
+    api: ApiHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(response_memory, "STALL_SECONDS", 0.1)
+    expected = set_list(api, 500, 4 << 20)
+    clients = await request_without_reading(api, 3)
+    await wait_until(lambda: "closing HTTP connection" in caplog.text, "the end of a connection")
+    outcomes = await asyncio.gather(*(client.receive() for client in clients), return_exceptions=True)
+    errors = [each for each in outcomes if isinstance(each, asyncio.IncompleteReadError | ConnectionResetError)]
+    assert errors
+    assert [each.body == expected for each in outcomes if not isinstance(each, BaseException)] == [True] * (3 - len(errors))
+
+
+async def test_cached_response_counts_once_and_keeps_the_order(api: ApiHarness) -> None:
+    api.delegate.watch, api.delegate.has_lease = FakeWatch(), True
+    expected, memory = set_list(api, 500, 2 << 20), get_response_memory()
+    for _ in range(2):
+        assert (await api.get(LIST)).body == expected
+    clients = await request_without_reading(api, 10)
+    assert api.server._connections is not None
+    connections = api.server._connections.connections
+    await wait_until(lambda: sum(not each.is_writable for each in connections) == 10, "the responses")
+    assert len(expected) < memory.used_bytes < 2 * len(expected)
+    assert max(each._transport.get_write_buffer_size() for each in connections) < len(expected) / 4
+    clients[0].send(encode_request("GET", "/"))
+    assert [(await client.receive()).body == expected for client in clients] == [True] * 10
+    assert (await clients[0].receive()).text == "Consul Agent"
+    assert api.server.fastpath_hits == 11
