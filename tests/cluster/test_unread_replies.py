@@ -1,6 +1,7 @@
 """Clients of the server port that request long lists and never read them need a limited amount of real memory."""
 
 import asyncio
+import re
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,7 +12,7 @@ from discovery.model.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 
-from .agents import SERVER_PORT, Cluster, running, until
+from .agents import SERVER_PORT, Agent, Cluster, running, until
 from .bulk_writes import write_many
 
 pytestmark = pytest.mark.processes("memory")
@@ -19,6 +20,7 @@ pytestmark = pytest.mark.processes("memory")
 KEYS = 50_000
 STREAMS = 250
 CONNECTIONS = 4
+PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1h" }'
 
 
 def encode_listings() -> bytes:
@@ -30,22 +32,23 @@ def encode_listings() -> bytes:
     return bytes([RPC_MULTIPLEXED]) + session.data_to_send()
 
 
+def count_reads(server: Agent) -> float:
+    found = re.search(rb"^consul_rpc_query (\S+)$", server.http("GET", "/v1/agent/metrics?format=prometheus"), re.MULTILINE)
+    assert found is not None
+    return float(found[1])
+
+
 def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
     """All these lists together would need 400 MB before they are encoded."""
-    with running(Cluster(tmp_path, 1)) as cluster, ExitStack() as stack:
+    with running(Cluster(tmp_path, 1, flags=[PROMETHEUS])) as cluster, ExitStack() as stack:
         (server,) = cluster.servers
         asyncio.run(write_many(server.address, KEYS))
         before = server.read_peak_megabytes()
         connections = [stack.enter_context(socket.create_connection((server.address, SERVER_PORT))) for _ in range(CONNECTIONS)]
         for connection in connections:
             connection.sendall(encode_listings())
-        for connection in connections:
-            received = b""
-            while b"many/" not in received:
-                data = connection.recv(4096)
-                assert data, server.log()
-                received += data
-        # This read waits for all earlier ones that the server is willing to start.
+        until(lambda: count_reads(server) >= STREAMS * CONNECTIONS, "the start of all reads")
+        # This read waits for all earlier ones that the server is willing to start, and then for the room of a stalled one.
         assert len(server.http("GET", "/v1/kv/many/?keys", timeout=120)) == KEYS
         assert server.read_peak_megabytes() - before < 128
 

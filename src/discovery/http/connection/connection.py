@@ -569,7 +569,7 @@ class Connection(BaseConnection):
         if not self._transport.is_closing():
             if len(response) > LARGE_BYTES and self._request is not None:
                 body = shared_end or response
-                self._task = start_task(self._send_large(response[: -len(body)], body))
+                self._task = start_task(charge(self.remote, "HTTP", self._send_large(response[: -len(body)], body)))
                 return
             self._transport.write(response)
         self._end_request()
