@@ -111,3 +111,12 @@ def test_growth_is_measured_from_the_smallest_size() -> None:
     schedule = CollectionSchedule(HeapSize(1000 * MIB, START.blocks), 0)
     assert not schedule.is_due(START, 10)
     assert schedule.is_due(HeapSize(300 * MIB, START.blocks), 20)
+
+
+@pytest.mark.parametrize("now", [10.0, 4000.0])
+def test_growth_by_new_client_agents_starts_no_collection(now: float) -> None:
+    with_agents = HeapSize(500 * MIB, 2_000_000, tasks=7500)
+    assert not CollectionSchedule(START, 0.0).is_due(with_agents, now)
+    assert CollectionSchedule(START, 0.0).is_due(with_agents._replace(tasks=0), now)
+    assert CollectionSchedule(START, 0.0).is_due(with_agents._replace(resident_bytes=1000 * MIB), now)
+    assert CollectionSchedule(START, 0.0).is_due(with_agents._replace(blocks=4_000_000), now)

@@ -37,6 +37,10 @@ _SLOW_GROWTH: Final = 0.05
 _SLOW_SECONDS: Final = 3600.0
 _USEFUL_FRACTION: Final = 0.25
 """Part of the growth that a collection must free to count as useful."""
+_TASK_BYTES: Final = 96 * 1024
+_TASK_BLOCKS: Final = 300
+"""Growth that each further task explains, with its connection. A collection would visit all that in vain: for 0.4 s with 2,500
+client agents, just when they have arrived from a failed server."""
 
 
 def configure_collector() -> None:
@@ -50,14 +54,16 @@ class HeapSize(NamedTuple):
     """Two measures, because each misses one kind of garbage.
 
     A few large objects add hardly any blocks. Small objects reuse the pages of earlier ones, which often remain resident.
+    `tasks` tells how much of both is in use.
     """
 
     resident_bytes: int
     blocks: int
+    tasks: int = 0
 
 
 def measure_heap() -> HeapSize:
-    return HeapSize(read_resident_bytes(), sys.getallocatedblocks())
+    return HeapSize(read_resident_bytes(), sys.getallocatedblocks(), len(asyncio.all_tasks()))
 
 
 class CollectionSchedule:
@@ -73,12 +79,16 @@ class CollectionSchedule:
         """Record the current size, and return whether it has grown enough."""
         self._lowest = HeapSize(*map(min, self._lowest, size))
         growth = self._growth if now - self._collected_at < _SLOW_SECONDS else _SLOW_GROWTH
-        return any(current > lowest * (1 + growth) for lowest, current in zip(self._lowest, size, strict=True))
+        lowest, tasks = self._lowest, size.tasks - self._lowest.tasks
+        return (
+            size.resident_bytes > lowest.resident_bytes * (1 + growth) + tasks * _TASK_BYTES
+            or size.blocks > lowest.blocks * (1 + growth) + tasks * _TASK_BLOCKS
+        )
 
     def record_collection(self, before: HeapSize, after: HeapSize, now: float) -> None:
         was_useful = any(
             high - low > max(_USEFUL_FRACTION * (high - lowest), _USEFUL_FRACTION * _SLOW_GROWTH * high)
-            for lowest, high, low in zip(self._lowest, before, after, strict=True)
+            for lowest, high, low in zip(self._lowest[:2], before[:2], after[:2], strict=True)
         )
         self._growth = _LOW_GROWTH if was_useful else _HIGH_GROWTH
         self._lowest, self._collected_at = after, now
