@@ -28,6 +28,12 @@ def test_readme_gives_five_reasons_with_recorded_figures() -> None:
     assert set(reasons) <= set(map(format_values, FIGURES))
 
 
+def test_readme_gives_the_recorded_figures_of_the_flood() -> None:
+    text = " ".join(README.split())
+    for figure in read_figures(RESULTS, "overload"):
+        assert "{} (Consul: {})".format(*format_values(figure)) in text
+
+
 def test_full_results_have_each_recorded_figure() -> None:
     lines = FULL_RESULTS.splitlines()
     for figure in FIGURES:
