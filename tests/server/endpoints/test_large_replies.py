@@ -92,6 +92,25 @@ async def test_agent_without_room_repeats_a_query_with_a_large_reply(index: int)
     assert not memory.used_bytes
 
 
+async def test_equal_queries_are_cancelled_with_the_first_that_has_no_room() -> None:
+    memory, started, release = get_response_memory(), list[KeyRequest](), asyncio.Event()
+
+    async def dispatch(_method: str, request: Any) -> IndexedDirEntries:
+        started.append(request)
+        if len(started) != 3:
+            await release.wait()
+        return IndexedDirEntries(index=1, entries=list(ROWS))
+
+    server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST})
+    listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed})
+    async with start_listener(listener) as address, open_pool() as pool:
+        with take_room("app"):
+            calls = asyncio.gather(*(call_for_app(pool.call(address, methods.KVS_LIST, LARGE)) for _ in range(3)))
+            await wait_until(lambda: memory.waiting_count == 3, "the limit")
+        release.set()
+        assert [reply.entries == ROWS for reply in await calls] == [True] * 3
+
+
 async def test_caller_that_does_not_read_is_disconnected_if_others_wait(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -305,12 +305,14 @@ class RpcPool:
 class _Stream:
     """Stream for calls. `reply` is the reply that the current call waits for, or None."""
 
-    __slots__ = ("parser", "reply", "share")
+    __slots__ = ("parser", "query", "reply", "share")
 
     def __init__(self, max_reply: int) -> None:
         self.parser = msgpack_rpc.MessageParser(max_reply)
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
         self.share: Share | None = None
+        self.query: tuple[str, bytes] | None = None
+        """Method and request of the current call, if it has a share."""
 
 
 class ReplyReader(Generic[Reply]):
@@ -402,6 +404,7 @@ class ServerConnection(MultiplexedConnection):
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
         stream.reply, stream.share = asyncio.get_running_loop().create_future(), share
+        stream.query = None if share is None else (method, body)
         self._send_request(stream_id, number, method, body)
         try:
             message = await stream.reply
@@ -409,7 +412,7 @@ class ServerConnection(MultiplexedConnection):
             self._reset_stream(stream_id)
             raise
         finally:
-            stream.reply = stream.share = None
+            stream.reply = stream.share = stream.query = None
             self._last_used = asyncio.get_running_loop().time()
         return self._handle_reply(stream_id, number, message)
 
@@ -497,10 +500,7 @@ class ServerConnection(MultiplexedConnection):
             self._abort(str(error))
             return
         if stream.share is not None and stream.parser.partial_bytes >= LARGE_BYTES and not stream.share.try_acquire():
-            stream.parser.clear()
-            self._reset_stream(stream_id)
-            if stream.reply is not None and not stream.reply.done():
-                stream.reply.set_exception(NoRoom())
+            self._cancel_without_room(stream.query)
             return
         self.session.extend_window(stream_id, len(data))
         if not messages:
@@ -511,6 +511,15 @@ class ServerConnection(MultiplexedConnection):
                 self._abort("reply without a call")
             return
         stream.reply.set_result(messages[0])
+
+    def _cancel_without_room(self, query: tuple[str, bytes] | None) -> None:
+        """Cancel all calls of a query whose reply is large, except those with room. The server may not have started them yet."""
+        for stream_id, stream in list(self._streams.items()):
+            share, reply = stream.share, stream.reply
+            if stream.query == query and share and reply and not (reply.done() or share.try_acquire()):
+                stream.parser.clear()
+                reply.set_exception(NoRoom())
+                self._reset_stream(stream_id)
 
     def data_received(self, data: bytes) -> None:
         self._refusal_hint = ""
