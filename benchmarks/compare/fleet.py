@@ -8,7 +8,7 @@ Steps:
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
   pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
   idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
-  start    (only if named; not Consul) --members agents start at the same moment, register their nodes and subscribe
+  start    (only if named; not Consul) --members agents start as fast as one process can, register their nodes and subscribe
   views    (only if named; not Consul) --deploy-agents agents start and subscribe to that service; ten changes a
            second; --members agents; single changes
   loss     (only if named; not Consul) with --members subscribed agents: SIGKILL of a follower

@@ -29,8 +29,8 @@ from discovery.transport.tls import Tls, TlsOptions
 
 from .simulated_gossip import NAME_PREFIX, get_address
 
-STARTING_AGENTS = 200
-"""With many more snapshots at once, this one process would miss the deadlines of its agents."""
+STARTING_AGENTS = 32
+"""With many more, the lookups of the agents would connect to all servers, and the start would take longer."""
 SYNC_PACING = Pacing(first_retry_seconds=1, max_retry_seconds=30)
 MANAGEMENT_TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 READER_TOKEN = "0e7c41b9-52d6-4a38-8f10-6b9d3c2e7a45"
@@ -95,6 +95,8 @@ class Subscribers:
         for number in range(len(self.indexes), count):
             while self.indexes.count(0) >= at_once:  # noqa: ASYNC110 - polling keeps the agents free of signals
                 await asyncio.sleep(0.02)
+            # Thousands of handshakes in one iteration would make this process miss the deadlines of its agents.
+            await asyncio.sleep(0)
             self.indexes.append(0)
             self.unregistered += 1
             self._tasks.append(asyncio.create_task(self._run_agent(number, *self._latest)))
