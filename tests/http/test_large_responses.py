@@ -2,8 +2,10 @@
 
 import asyncio
 import socket
+from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.http.response.reply import to_json
 from discovery.model import methods
@@ -13,6 +15,7 @@ from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
+from tests.server.endpoints.test_large_replies import take_room
 from tests.server.rig import wait_until
 
 LIST = "/v1/kv/?recurse"
@@ -96,3 +99,29 @@ async def test_cached_response_counts_once_and_keeps_the_order(api: ApiHarness) 
     assert [(await client.receive()).body == expected for client in clients] == [True] * 10
     assert (await clients[0].receive()).text == "Consul Agent"
     assert api.server.fastpath_hits == 11
+
+
+async def connect_other_host(api: ApiHarness) -> Client:
+    return Client(*await asyncio.open_connection(*api.server.addresses[0], local_addr=("127.0.0.2", 0)))
+
+
+async def wait_for_watchers(api: ApiHarness, count: int) -> None:
+    await wait_until(lambda: api.server.blocking_queries == count, "the blocking queries")
+
+
+@pytest.mark.parametrize("size", [1 << 20, 8 << 20], ids=["cached", "too large for the cache"])
+async def test_watcher_without_room_that_does_not_read_delays_no_other_watcher(api: ApiHarness, size: int) -> None:
+    set_list(api, 500, 10_000)
+    for _ in range(2):
+        await api.get(LIST)
+    first, other_host = await api.connect(), await connect_other_host(api)
+    for count, client in enumerate((first, other_host), 1):
+        client.send(encode_request("GET", f"{LIST}&index={META['index']}"))
+        await wait_for_watchers(api, count)
+    expected = set_list(api, 500, size)
+    api.delegate.replies[methods.KVS_LIST] = replace(api.delegate.replies[methods.KVS_LIST], index=META["index"] + 1)
+    with take_room("127.0.0.1"), closing(other_host.writer):
+        watch, api.delegate.watch = api.delegate.watch, FakeWatch()
+        watch.fired = True
+        async with asyncio.timeout(10):
+            assert (await other_host.receive()).body == expected

@@ -214,9 +214,9 @@ class ResponseMemory:
         self._admit_waiting(newest_first=True)
 
 
-_NO_SHARE: Final = Share("")
-_NO_SHARE.close()
-response_share: Final[ContextVar[Share]] = ContextVar("response_share", default=_NO_SHARE)
+NO_SHARE: Final = Share("")
+NO_SHARE.close()
+response_share: Final[ContextVar[Share]] = ContextVar("response_share", default=NO_SHARE)
 """Share of the request for which a task works."""
 
 _memories: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ResponseMemory]] = WeakKeyDictionary()

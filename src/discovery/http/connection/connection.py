@@ -45,7 +45,7 @@ from discovery.tasks import (
     runtime,
     start_task,
 )
-from discovery.tasks.response_memory import LARGE_BYTES, Share, response_share
+from discovery.tasks.response_memory import LARGE_BYTES, NO_SHARE, Share, response_share
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -499,13 +499,16 @@ class Connection(BaseConnection):
             self._cache(request.cache_key, response.cached)
         # It has its own copy of the body, which must not wait for a slow client.
         response.cached = None
+        self._release_subscribers()
         self.write(response.data)
 
     async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
         is_request_counted.set(self._is_counted)
-        response_share.set(share := Share(self.remote))
+        share = Share(self.remote)
+        # The blocking queries of other clients must not wait behind the large responses of this one.
+        response_share.set(NO_SHARE if self._refreshing_for is not None and self._refreshing_for.are_waiting else share)
         try:
             assert pending is not None, "aiohttp processes the request already"
             audit = self._guard.audit
@@ -525,8 +528,7 @@ class Connection(BaseConnection):
             return False
         finally:
             share.close()
-            if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
-                subscribers.repeat_queries()
+            self._release_subscribers()
         return self._end_response(bool(response.keep_alive))
 
     async def _write_body(self, share: Share, parts: Sequence[bytes] | LazyParts) -> None:
@@ -708,6 +710,11 @@ class Connection(BaseConnection):
         response = self._fast_path.encode(cached)
         if response is not None and (subscribers := self._take_subscribers()) is not None:
             subscribers.publish(cached, response)
+
+    def _release_subscribers(self) -> None:
+        """Let the blocking queries that have not received the response to this request repeat their own."""
+        if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
+            subscribers.repeat_queries()
 
     def _take_subscribers(self) -> Subscribers | None:
         """Return the blocking queries that wait for this request, and forget them: they are notified once."""

@@ -111,6 +111,10 @@ class Subscribers:
         self._watch = watch
         self._subscribers: dict[Subscriber, None] = {}
 
+    @property
+    def are_waiting(self) -> bool:
+        return bool(self._subscribers)
+
     def add(self, subscriber: Subscriber) -> None:
         self._subscribers[subscriber] = None
         if len(self._subscribers) == 1:
