@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from discovery.http.response.reply import to_json
 from discovery.model import methods
+from discovery.model.delegate import WatchedReply
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries
+from discovery.server.execution.shared_results import SharedResults, _SharedResult
 from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
 from tests.http.conftest import ApiHarness, Client, encode_request
@@ -125,3 +127,21 @@ async def test_watcher_without_room_that_does_not_read_delays_no_other_watcher(a
         watch.fired = True
         async with asyncio.timeout(10):
             assert (await other_host.receive()).body == expected
+
+
+async def test_shared_encoding_does_not_wait_for_the_room_of_the_first_query(
+    api: ApiHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected, shared = set_list(api, 500, 1 << 20), _SharedResult(SharedResults().cache, "entries")
+
+    async def call_watched(method: str, request: object) -> WatchedReply[object]:
+        return WatchedReply(await api.delegate.call(method, request), FakeWatch(), shared)
+
+    monkeypatch.setattr(api.delegate, "call_watched", call_watched)
+    first, other_host = await api.connect(), await connect_other_host(api)
+    with take_room("127.0.0.1"), closing(other_host.writer):
+        first.send(encode_request("GET", f"{LIST}&index=1"))
+        await wait_until(lambda: get_response_memory().waiting_count == 1, "the limit")
+        async with asyncio.timeout(10):
+            assert (await other_host.request("GET", f"{LIST}&index=1")).body == expected
+    assert (await first.receive()).body == expected

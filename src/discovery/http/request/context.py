@@ -19,7 +19,7 @@ from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
 from discovery.http.response.errors import text_reply
-from discovery.http.response.long_json import encode_json
+from discovery.http.response.long_json import encode_json, encode_within
 from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, compress_in_thread, is_compressed_in_thread, to_json
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
@@ -32,7 +32,7 @@ from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists, runtime
-from discovery.tasks.response_memory import response_share
+from discovery.tasks.response_memory import NoRoom, response_share
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, run_decoder
@@ -396,14 +396,25 @@ class RequestContext:
     async def _add_shared_body(self, reply: Reply, value: Any) -> Reply:
         """Return `reply` with the JSON of `value`, which is encoded and compressed once for identical blocking queries."""
 
-        async def encode() -> Reply:
-            encoded = await self.long_json_reply(value)
+        async def encode() -> Reply | None:
+            encoded = Reply(200, b"", JSON)
+            try:
+                encoded.set_body(await encode_within(share, value, pretty=self.pretty))
+            except NoRoom:
+                return None
             if accepts_gzip and is_compressed_in_thread(encoded):
                 await compress_in_thread(encoded)
             return encoded
 
-        accepts_gzip = self.request.head.accepts_gzip
-        encoded = await self.compute_once(("json", accepts_gzip), encode, Reply.count_body_bytes)
+        def count_bytes(encoded: Reply | None) -> int:
+            return 0 if encoded is None else encoded.count_body_bytes()
+
+        accepts_gzip, share = self.request.head.accepts_gzip, response_share.get()
+        step = "json"
+        while (encoded := await self.compute_once((step, accepts_gzip), encode, count_bytes)) is None:
+            # Each query waits for its own room. Otherwise all would wait behind the other responses of the first one's client.
+            await share.acquire()
+            step += " with room"
         return replace(
             reply,
             body=encoded.body,

@@ -34,13 +34,14 @@ async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | Lazy
     share = response_share.get()
     while True:
         try:
-            return await _encode_within(share, value, pretty=pretty)
+            return await encode_within(share, value, pretty=pretty)
         except NoRoom:
             pass
         await share.acquire()
 
 
-async def _encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes] | LazyParts:
+async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes] | LazyParts:
+    """Encode like `encode_json`, but raise `NoRoom` instead of waiting."""
     if _count_rows(value) <= _MAX_ROWS:
         data = to_json(value, pretty=pretty)
         if len(data) > LARGE_BYTES and not share.try_acquire():
