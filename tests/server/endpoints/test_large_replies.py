@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,13 +15,15 @@ from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, KeyRequest
 from discovery.server.execution import store_reads
 from discovery.state import store as state_store
-from discovery.tasks import response_memory
+from discovery.tasks import response_memory, runtime
 from discovery.tasks.response_memory import SHARE_BYTES, Share, get_response_memory, response_share
 from discovery.transport import connection_types
 from discovery.transport.listener import Listener
+from discovery.transport.rpc.backlog import Backlog
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
+from tests.local.helpers import now, simulate
 from tests.server.rig import start_cluster, wait_until
 from tests.transport.rpc.helpers import RawConnection, open_pool, start_listener
 
@@ -150,3 +153,27 @@ async def test_long_list_is_read_when_there_is_room(tmp_path: Path, monkeypatch:
         assert not memory.used_bytes
         await leader.put("large/last")
         assert len((await watching).entries or ()) == 32
+
+
+@pytest.mark.parametrize(("bytes_per_second", "is_closed"), [(1 << 20, False), (1000, True)])
+def test_caller_that_reads_a_part_of_many_megabytes_stays_connected(
+    monkeypatch: pytest.MonkeyPatch, bytes_per_second: int, is_closed: bool
+) -> None:
+    """A part has at least 64 rows, and each may be a value of 512 KiB."""
+    monkeypatch.setattr(response_memory, "STALL_SECONDS", 5.0)
+    monkeypatch.setattr(runtime, "monotonic", now)
+
+    async def scenario() -> None:
+        connection, unsent = Mock(closing=False), 32 << 20
+        backlog = Backlog(connection, Mock(), lambda: unsent)
+        backlog.on_progress()
+        waiting = asyncio.create_task(backlog._wait_for_space())
+        for _ in range(6):
+            await asyncio.sleep(1)
+            unsent -= bytes_per_second
+            backlog.on_progress()
+        backlog._on_stall()
+        waiting.cancel()
+        assert connection.transport.abort.called == is_closed
+
+    simulate(scenario())

@@ -62,7 +62,9 @@ class Backlog:
         """Limit for the large updates of subscriptions that are sent at one time."""
         self._is_resuming = False
         self._progress_at = 0.0
-        """Time at which the first call in `_waiting` has become the first."""
+        """Time at which the first call in `_waiting` has become the first, or the client has read another `LARGE_BYTES`."""
+        self._most_unsent_bytes = 0
+        """Largest size of the encoded replies since the client has last read that much."""
         self.accepts_long_reply = asyncio.Event()
         """Set while few rows wait to be encoded."""
         self.accepts_long_reply.set()
@@ -128,8 +130,18 @@ class Backlog:
     def on_progress(self) -> None:
         """Resume the next call if the client has read enough. The others follow after its reply is queued."""
         self._report_size()
+        if self._waiting:
+            self._record_reading()
         if self._waiting and not self._is_resuming and self._has_space():
             self._resume_next()
+
+    def _record_reading(self) -> None:
+        """Record that the client reads. One part may be so large that a slow network needs many seconds for it."""
+        unsent_bytes = self._get_unsent_bytes()
+        if unsent_bytes <= self._most_unsent_bytes - LARGE_BYTES:
+            self._progress_at, self._most_unsent_bytes = runtime.monotonic(), unsent_bytes
+        else:
+            self._most_unsent_bytes = max(self._most_unsent_bytes, unsent_bytes)
 
     def _on_stall(self) -> None:
         """Close the connection if its client reads nothing. A reply may also stall because it waits behind others."""
