@@ -543,7 +543,7 @@ class Connection(BaseConnection):
 
     def _on_stall(self) -> None:
         if not self.is_writable:
-            self.abort("the client does not read a large response, and other responses need the memory")
+            self.abort("the client reads a large response too slowly, and other responses need the memory")
 
     def _end_response(self, keep_alive: bool) -> bool:
         """Continue after the response. Return whether the connection remains open."""
