@@ -131,6 +131,18 @@ async def test_new_request_does_not_queue_behind_the_long_ones_of_its_account(lo
         assert await load.request(FLOODER, "flood", [0.0001]) < 0.05
 
 
+async def test_abandoned_requests_do_not_use_up_the_turns_of_their_account(load: Load) -> None:
+    async with load.running():
+        for number in range(200):
+            load.flood(f"10.0.1.{number}", 2, [0.001])
+        await load.run_for(0.5)
+        abandoned = [load.tasks.spawn(charge(FLOODER, "lookup", get_scheduler().wait())) for _ in range(50)]
+        await asyncio.sleep(0)
+        for task in abandoned:
+            task.cancel()
+        assert await load.request(FLOODER, "lookup", [0.0001]) < 0.5
+
+
 async def test_only_client_keeps_long_iterations(load: Load) -> None:
     async with load.running():
         load.flood(FLOODER, 64, [0.0005])

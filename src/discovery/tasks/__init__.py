@@ -499,6 +499,9 @@ class WorkScheduler:
     def _take_next(self, now: float) -> asyncio.Future[None]:
         queue = heapq.heappop(self._due)[2]
         resumed = self._waiting[queue].popleft()
+        # A request that was given up must not use the turn, or a client with timeouts would never get one.
+        while resumed.done() and self._waiting[queue]:
+            resumed = self._waiting[queue].popleft()
         if self._waiting[queue]:
             self._set_due(queue, now)
         else:
