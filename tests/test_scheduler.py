@@ -143,6 +143,14 @@ async def test_abandoned_requests_do_not_use_up_the_turns_of_their_account(load:
         assert await load.request(FLOODER, "lookup", [0.0001]) < 0.5
 
 
+async def test_suspension_of_the_process_is_not_held_against_the_request_that_it_interrupts(load: Load) -> None:
+    async with load.running():
+        await load.request("10.0.0.2", "lookup", [30.0])
+        load.flood(FLOODER, 190, [0.001])
+        await load.run_for(0.01)
+        assert await load.request("10.0.0.2", "lookup", [0.0001]) < 2
+
+
 async def test_only_client_keeps_long_iterations(load: Load) -> None:
     async with load.running():
         load.flood(FLOODER, 64, [0.0005])

@@ -345,7 +345,8 @@ class Usage:
     def add(self, account: Account, seconds: float, now: float) -> None:
         if now >= self._end or len(self._present) >= _MAX_ACCOUNTS:
             self._start_period(now)
-        self._present[account] = self._present.get(account, 0.0) + seconds
+        # A step is longer than a period if the process was suspended. Its account must not wait for as long afterwards.
+        self._present[account] = self._present.get(account, 0.0) + min(seconds, _PERIOD_SECONDS)
 
     def add_saturated(self, seconds: float, now: float) -> None:
         """Record a time in which work has waited."""
