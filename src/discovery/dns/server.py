@@ -4,6 +4,7 @@ import asyncio
 import functools
 import logging
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -11,7 +12,7 @@ import msgspec
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks, cancel_task, charge, runtime, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -165,6 +166,8 @@ class DnsServer:
         self._servers: list[asyncio.Server] = []
         self._connections = Connections(self, limit=options.max_tcp_connections)
         self._tasks = BackgroundTasks()
+        self._waiting: Counter[str] = Counter()
+        """Number of lookups that wait for the scheduler, by client."""
         self._limited_log = RateLimitedLog(_log)
         self.addresses: list[tuple[str, int]] = []
         self.malformed = 0
@@ -319,6 +322,9 @@ class DnsServer:
 
     async def _respond(self, packet: bytes, query: Query, client: str, send: Send, *, tcp: bool) -> None:
         started = self._clock.perf_counter()
+        if not get_scheduler().has_time() and not await self._wait_for_turn(client):
+            send(encode_error(packet, SERVFAIL))
+            return
         if self._identities.enabled:
             await self._update_permissions()
         config = self._config
@@ -332,6 +338,20 @@ class DnsServer:
         metrics = self._metrics
         series = metrics.dns_ptr_query if isinstance(lookup, ReverseLookup) else metrics.dns_domain_query
         series.observe(self._clock.perf_counter() - started)
+
+    async def _wait_for_turn(self, client: str) -> bool:
+        """Wait for the scheduler. Return False at once if the client has so many waiting lookups that it could exclude others."""
+        if self._waiting[client] >= MAX_IN_FLIGHT // 2:
+            self.record_dropped(f"{MAX_IN_FLIGHT // 2} lookups of {client} wait for processor time")
+            return False
+        self._waiting[client] += 1
+        try:
+            await get_scheduler().wait()
+        finally:
+            self._waiting[client] -= 1
+            if not self._waiting[client]:
+                del self._waiting[client]
+        return True
 
     async def _create_response(
         self, config: _Configuration, packet: bytes, query: Query, lookup: Lookup, client: str, *, tcp: bool
