@@ -12,6 +12,7 @@ from discovery.model import methods
 from discovery.model.delegate import LeaderContact
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from discovery.tasks import get_scheduler
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
 
@@ -204,6 +205,16 @@ async def test_pipelined_requests_are_processed_in_order(api: ApiHarness, client
     assert bodies[0] == "127.0.0.1:8300"
     assert bodies[1][0]["Key"] == "a"
     assert bodies[2] == ["127.0.0.1:8300"]
+
+
+async def test_pipelined_requests_that_wait_for_their_turn_survive_a_half_close(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await _get(client)
+    monkeypatch.setattr(get_scheduler(), "has_time", lambda: False)
+    client.send(GET * 20)
+    client.writer.write_eof()
+    assert (await client.reader.read()).count(b"HTTP/1.1 200") == 20
 
 
 async def test_request_waits_for_previous_one_on_connection(api: ApiHarness, client: Client) -> None:

@@ -417,11 +417,13 @@ class Connection(BaseConnection):
         self._is_deferred = False
         if not self._transport.is_closing():
             self._process_unread()
+            self._control_reading()
 
     def _control_reading(self) -> None:
         """Pause reading while aiohttp cannot take more of the body, or too much data waits for the end of a request."""
-        is_busy = self._request is not None or self._is_deferred or not self.is_writable
-        self._pause_reading(self._body_paused or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
+        is_busy = self._request is not None or not self.is_writable
+        # If the client has ended its side, reading that would close the connection before the deferred requests are answered.
+        self._pause_reading(self._body_paused or self._is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
         """Start the request at `position`. Return its size, without an incomplete body, or 0 if the head is incomplete."""
