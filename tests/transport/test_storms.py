@@ -156,18 +156,6 @@ def test_connection_without_tls_waits_as_long_as_necessary(run: Run, monkeypatch
     run(check())
 
 
-@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])
-def test_server_port_issues_no_session_tickets(run: Run, tls: Tls, version: ssl.TLSVersion) -> None:
-    async def check() -> None:
-        assert tls.outgoing is not None
-        tls.outgoing.maximum_version = version
-        async with start_tls_server(tls) as address, open_pool(dialer=Dialer(tls)) as pool:
-            await pool.call(address, helpers.STATUS_PEERS, v.Empty())
-            assert not (await pool.get_connection(address)).transport.get_extra_info("ssl_object").session.has_ticket
-
-    run(check())
-
-
 class BusyServer:
     """Port that closes each connection after `seconds` without a reply."""
 

@@ -213,10 +213,6 @@ class Tls:
         self.outgoing: ssl.SSLContext | None = contexts.outgoing
         self.incoming_uncertified: ssl.SSLContext | None = contexts.incoming_uncertified
         self.trust(self.trusted)
-        for context in filter(None, (self.incoming, self.incoming_uncertified)):
-            # Agents do not resume sessions. Tickets take up to a third of a handshake, and would outlast the certificate.
-            context.options |= ssl.OP_NO_TICKET
-            context.num_tickets = 0
 
     def trust(self, authorities: str) -> None:
         """Accept client agents of these authorities in PEM too. Those of earlier calls remain until the next `replace`."""
