@@ -40,6 +40,8 @@ HANDSHAKES_AT_ONCE: Final = 4
 """Number of handshakes that wait for the scheduler. It cannot measure their 1 to 4 ms, which the event loop spends later."""
 _MAX_TURN_SECONDS: Final = 0.1
 """Time after which they start anyway. Thousands of busy clients would otherwise leave them almost no share."""
+MAX_UNFINISHED: Final = 64
+"""Number of addresses with an unfinished TLS handshake. Their replies may arrive together, and are processed without a pause."""
 MAX_QUEUE_SECONDS: Final = DIAL_TIMEOUT_SECONDS - 2
 """Time for which a TLS connection may wait. In a longer queue, each handshake would start just before its agent gives up."""
 _NEW_CONNECTIONS: Final = "new connections"
@@ -117,6 +119,8 @@ class Listener:
         self._extra_per_server = extra_per_server
         self._child_processes = {} if child_processes is None else child_processes
         self._starting = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
+        self._unfinished = asyncio.Semaphore(MAX_UNFINISHED)
+        self._unfinished_clients: set[str] = set()
         self._limited_log = RateLimitedLog(log, burst=_LOGGED_AT_ONCE)
         self._slots: dict[str, dict[_Slot, None]] = {}
         """Connections by IP address, oldest first."""
@@ -235,8 +239,19 @@ class Listener:
                 connection.close_callbacks.append(partial(self._on_closed, connection, client, slot))
                 connection.await_first_message(self._first_message_timeout)
 
-    async def _wait_for_turn(self, sock: socket.socket, timeout: asyncio.Timeout, *, is_tls: bool) -> None:
-        """Wait until the earlier handshakes have started. To wait for their end would let slow clients delay all others.
+    async def _wait_for_unfinished(self, client: str) -> None:
+        """Wait until few TLS handshakes are unfinished. An address counts once, so that a slow one cannot delay all others."""
+        if client in self._unfinished_clients:
+            return
+        handshake = asyncio.current_task()
+        assert handshake is not None
+        self._unfinished_clients.add(client)
+        handshake.add_done_callback(lambda _: self._unfinished_clients.discard(client))
+        await self._unfinished.acquire()
+        handshake.add_done_callback(lambda _: self._unfinished.release())
+
+    async def _wait_for_turn(self, sock: socket.socket, client: str, timeout: asyncio.Timeout, *, is_tls: bool) -> None:
+        """Wait until the earlier handshakes have started.
 
         Raises `HandshakeRefused` and `OSError`. A client without TLS has sent its calls already, so it is never refused here.
         """
@@ -248,11 +263,14 @@ class Listener:
         timeout.reschedule(None)
         previous = client_address.set(_NEW_CONNECTIONS)
         try:
-            async with asyncio.timeout(MAX_QUEUE_SECONDS if is_tls else None), self._starting:
-                if not (is_tls and _is_closed_by_peer(sock)):
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(_MAX_TURN_SECONDS):
-                            await get_scheduler().wait()
+            async with asyncio.timeout(MAX_QUEUE_SECONDS if is_tls else None):
+                if is_tls:
+                    await self._wait_for_unfinished(client)
+                async with self._starting:
+                    if not (is_tls and _is_closed_by_peer(sock)):
+                        with suppress(TimeoutError):
+                            async with asyncio.timeout(_MAX_TURN_SECONDS):
+                                await get_scheduler().wait()
         except TimeoutError:
             reason = f"this server is too busy to start the TLS handshake within {MAX_QUEUE_SECONDS:g} s, the client will retry"
             raise HandshakeRefused(reason) from None
@@ -275,7 +293,7 @@ class Listener:
                 return None
             if not self._is_server(client):
                 is_tls = received[0] in (TLS, TLS_INSECURE) and bool(self._tls and self._tls.incoming)
-                await self._wait_for_turn(sock, timeout, is_tls=is_tls)
+                await self._wait_for_turn(sock, client, timeout, is_tls=is_tls)
             if received[0] == TLS_INSECURE and self._accept_uncertified is not None:
                 self._check_type(TLS_INSECURE)
                 uncertified = self._tls.incoming_uncertified if self._tls else None
