@@ -2,10 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, aclosing, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, TypeVar
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from discovery.tasks import response_memory, runtime
 from discovery.tasks.response_memory import SHARE_BYTES, Share, get_response_memory, response_share
 from discovery.transport import connection_types
 from discovery.transport.listener import Listener
+from discovery.transport.rpc import long_messages
 from discovery.transport.rpc.backlog import Backlog
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
@@ -177,3 +178,12 @@ def test_caller_that_reads_a_part_of_many_megabytes_stays_connected(
         assert connection.transport.abort.called == is_closed
 
     simulate(scenario())
+
+
+async def test_reply_without_room_holds_no_large_part_during_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    pause = AsyncMock()
+    monkeypatch.setattr(long_messages, "Pauses", lambda: Mock(pause_if_due=pause))
+    reply = IndexedDirEntries(entries=[DirEntry(key="k", value=bytes(response_memory.LARGE_BYTES))])
+    async with aclosing(long_messages.encode_in_parts(reply)) as parts:
+        assert b"".join(await anext(parts)) == go_msgpack.encode(reply)
+    pause.assert_not_called()

@@ -19,14 +19,16 @@ async def encode_in_parts(message: object, shared: SharedResult | None = None) -
     """Encode the body of a message in one or more parts. Their chunks are not joined, because many messages may share them."""
     pauses = Pauses()
     pending: list[bytes] = []
-    size = 0
+    size, is_first = 0, True
     for chunk in go_msgpack.encode_in_chunks(message, shared):
         if size >= _PART_BYTES:
             yield pending
-            pending, size = [], 0
+            pending, size, is_first = [], 0, False
         pending.append(chunk)
         size += len(chunk)
-        await pauses.pause_if_due()
+        # A large first part has no room yet. During a pause, any number of other replies could encode theirs.
+        if not (is_first and size >= _PART_BYTES):
+            await pauses.pause_if_due()
     yield pending
 
 
