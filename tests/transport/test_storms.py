@@ -15,7 +15,7 @@ from discovery.tasks import client_address, runtime
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RPC, RPC_MULTIPLEXED, TLS
 from discovery.transport.dialer import DIAL_TIMEOUT_SECONDS, Dialer
-from discovery.transport.listener import HANDSHAKES_AT_ONCE, Listener
+from discovery.transport.listener import HANDSHAKES_AT_ONCE, MAX_UNFINISHED, Listener
 from discovery.transport.rpc.client import NoReply
 from discovery.transport.tls import Tls
 from tests.cluster.virtual_time import VirtualTimeLoop
@@ -71,8 +71,10 @@ def record_handshakes(tls: Tls) -> list[float]:
 
 
 @asynccontextmanager
-async def send_hellos(tls: Tls, count: int, **options: Any) -> AsyncIterator[tuple[str, list[socket.socket]]]:
-    """Start a listener, and send it the first TLS message from `count` addresses. Yield its address and the sockets."""
+async def send_hellos(
+    tls: Tls, count: int, *, per_address: int = 1, **options: Any
+) -> AsyncIterator[tuple[str, list[socket.socket]]]:
+    """Start a listener, and send it the first TLS message on `count` connections. Yield its address and the sockets."""
     outgoing = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=SERVER).do_handshake()
@@ -80,7 +82,7 @@ async def send_hellos(tls: Tls, count: int, **options: Any) -> AsyncIterator[tup
     async with start_tls_server(tls, **options) as address:
         with ExitStack() as stack:
             target = ("127.0.0.1", int(address.rpartition(":")[2]))
-            sources = [(f"127.0.1.{number + 1}", 0) for number in range(count)]
+            sources = [(f"127.0.1.{number // per_address + 1}", 0) for number in range(count)]
             clients = [stack.enter_context(socket.create_connection(target, source_address=each)) for each in sources]
             for client in clients:
                 client.sendall(hello)
@@ -94,6 +96,33 @@ def test_handshakes_are_one_client_of_the_scheduler_and_never_stop(run: Run, tls
             await asyncio.sleep(1)
         assert scheduler.clients == {"new connections"}
         assert [round(each - started, 1) for each in times] == sorted([0.1, 0.2, 0.3] * HANDSHAKES_AT_ONCE)
+
+    run(check())
+
+
+def test_handshakes_wait_while_many_are_unfinished(run: Run, tls: Tls) -> None:
+    async def check() -> None:
+        times = record_handshakes(tls)
+        async with send_hellos(tls, MAX_UNFINISHED + 6) as (_, clients):
+            await asyncio.sleep(1)
+            assert len(times) == MAX_UNFINISHED
+            for client in clients[:2]:
+                client.close()
+            await asyncio.sleep(1)
+            assert len(times) == MAX_UNFINISHED + 2
+            # The others reach the timeout of the handshake.
+            await asyncio.sleep(4)
+            assert len(times) == len(clients)
+
+    run(check())
+
+
+def test_unfinished_handshakes_of_one_address_do_not_delay_others(run: Run, tls: Tls) -> None:
+    async def check() -> None:
+        times = record_handshakes(tls)
+        async with send_hellos(tls, MAX_UNFINISHED + 6, per_address=MAX_UNFINISHED) as (_, clients):
+            await asyncio.sleep(1)
+            assert len(times) == len(clients)
 
     run(check())
 
