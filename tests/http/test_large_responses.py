@@ -103,6 +103,15 @@ async def test_cached_response_counts_once_and_keeps_the_order(api: ApiHarness) 
     assert api.server.fastpath_hits == 11
 
 
+async def test_large_response_has_one_entry_in_the_cache(api: ApiHarness) -> None:
+    api.delegate.watch, api.delegate.has_lease = FakeWatch(), True
+    set_list(api, 500, 2 << 20)
+    for _ in range(4):
+        await api.get(LIST)
+    assert api.server._connections is not None
+    assert (api.server.fastpath_hits, len(api.server._connections.fast_path.cache)) == (3, 1)
+
+
 async def connect_other_host(api: ApiHarness) -> Client:
     return Client(*await asyncio.open_connection(*api.server.addresses[0], local_addr=("127.0.0.2", 0)))
 

@@ -671,7 +671,8 @@ class Connection(BaseConnection):
         elif cached.policy.consistent:
             self._task = start_task(self._respond_consistently(request, key))
         else:
-            if data is not None and not query.index:
+            # A large response is not found by the bytes of its request, so a second entry would only displace others.
+            if data is not None and not query.index and len(cached.rest) <= LARGE_BYTES:
                 fast_path.remember(data, query, cached)
             self.send_cached(cached, response)
         return True
