@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from discovery.http.request import context
-from discovery.http.response.long_json import encode_json
+from discovery.http.response.long_json import encode_within
 from discovery.model.delegate import WatchedReply
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.model.requests import IndexedCheckServiceNodes
@@ -36,9 +36,9 @@ async def test_only_equal_urls_share_a_body(api: ApiHarness, monkeypatch: pytest
         watch.fired = True
         return WatchedReply(IndexedCheckServiceNodes(nodes=list(rows), **META | {"index": 100}), watch, shared)
 
-    async def encode_and_record(value: Any, **options: Any) -> Any:
+    async def encode_and_record(share: Any, value: Any, **options: Any) -> Any:
         encoded.append(len(value))
-        return await encode_json(value, **options)
+        return await encode_within(share, value, **options)
 
     async def count_rows(query: str, index: int, **headers: str) -> int:
         response = await (await api.connect()).request(
@@ -48,7 +48,7 @@ async def test_only_equal_urls_share_a_body(api: ApiHarness, monkeypatch: pytest
         return len(json.loads(gzip.decompress(response.body) if headers else response.body))
 
     monkeypatch.setattr(api.delegate, "call_watched", read_outdated)
-    monkeypatch.setattr(context, "encode_json", encode_and_record)
+    monkeypatch.setattr(context, "encode_within", encode_and_record)
     expected = {"": ROWS, "passing": ROWS // 2, "filter=Service.Port==1": 1, "filter=Service.Port!=1": ROWS - 1}
     for query, count in expected.items():
         assert await asyncio.gather(*(count_rows(query, index) for index in (1, 2, 3))) == [count] * 3
