@@ -52,7 +52,11 @@ def test_seed_repeats_the_logs_alone_in_a_new_process(tmp_path: Path) -> None:
 @in_virtual_time
 async def test_clock_waits_while_the_kernel_repeats_a_connection_attempt() -> None:
     loop = asyncio.get_running_loop()
-    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as first:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as first:
+        # Without `bind`, the kernel may choose a port that another connection also has, and refuse it to the second socket.
+        first.bind(("127.0.0.1", 0))
+        first.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        first.connect(listener.getsockname())
         source, target = first.getsockname(), first.getpeername()
         # The side that closes first remembers the pair of ports.
         listener.accept()[0].close()
