@@ -123,7 +123,7 @@ def test_request_does_not_wait_for_all_earlier_ones_that_stall() -> None:
     simulate(scenario())
 
 
-def test_slow_client_stays_while_there_is_room() -> None:
+def test_slow_client_stays_while_memory_is_free() -> None:
     async def scenario() -> None:
         slow, stalls = Share("slow"), []
         slow.on_stall = lambda: stalls.append(now())

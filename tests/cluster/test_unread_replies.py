@@ -48,7 +48,7 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
         for connection in connections:
             connection.sendall(encode_listings())
         until(lambda: count_reads(server) >= STREAMS * CONNECTIONS, "the start of all reads")
-        # This read waits for all earlier ones that the server is willing to start, and then for the room of a stalled one.
+        # This read waits for all earlier ones that the server is willing to start, and then for the memory of a stalled one.
         assert len(server.http("GET", "/v1/kv/many/?keys", timeout=120)) == KEYS
         assert server.read_peak_megabytes() - before < 128
 

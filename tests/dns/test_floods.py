@@ -14,12 +14,12 @@ from tests.dns.helpers import running_server, wait_until
 FLOODER, OTHER = "10.0.0.1", "10.0.0.2"
 
 
-async def test_flood_waits_for_other_clients_and_leaves_them_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "MAX_IN_FLIGHT", 40)
-    scheduler, has_room = get_scheduler(), asyncio.Event()
+    scheduler, has_turn = get_scheduler(), asyncio.Event()
     # The real scheduler would resume the flood while the test looks at it.
     monkeypatch.setattr(scheduler, "has_time", lambda: False)
-    monkeypatch.setattr(scheduler, "wait", has_room.wait)
+    monkeypatch.setattr(scheduler, "wait", has_turn.wait)
     codes: dict[str, list[int]] = {FLOODER: [], OTHER: []}
     query = dns.message.make_query("web.service.consul", "A").to_wire()
     async with running_server(reference_catalog()) as client:
@@ -31,7 +31,7 @@ async def test_flood_waits_for_other_clients_and_leaves_them_room(monkeypatch: p
         for address in [FLOODER] * 100 + [OTHER]:
             await send(address)
         assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
-        has_room.set()
+        has_turn.set()
         await wait_until(lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]))
         assert codes[FLOODER][80:] + codes[OTHER] == [dns.rcode.NOERROR] * 21
         assert not client.server._waiting

@@ -17,7 +17,7 @@ from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
-from tests.server.endpoints.test_large_replies import take_room
+from tests.server.endpoints.test_large_replies import reserve_all
 from tests.server.rig import wait_until
 
 LIST = "/v1/kv/?recurse"
@@ -49,7 +49,7 @@ async def request_without_reading(api: ApiHarness, count: int) -> list[Client]:
 
 
 @pytest.mark.parametrize("rows", [8, 500])
-async def test_large_responses_wait_for_room_and_others_do_not(api: ApiHarness, rows: int) -> None:
+async def test_large_responses_wait_for_memory_and_others_do_not(api: ApiHarness, rows: int) -> None:
     expected, memory = set_list(api, rows, 4 << 20), get_response_memory()
     clients = await request_without_reading(api, 6)
     await wait_until(lambda: memory.waiting_count == 4, "the limit")
@@ -64,7 +64,7 @@ async def test_large_responses_wait_for_room_and_others_do_not(api: ApiHarness, 
     await wait_until(lambda: not memory.used_bytes, "the end of the responses")
 
 
-async def test_clients_that_leave_free_their_room(api: ApiHarness) -> None:
+async def test_clients_that_leave_free_their_memory(api: ApiHarness) -> None:
     set_list(api, 500, 4 << 20)
     clients, memory = await request_without_reading(api, 4), get_response_memory()
     await wait_until(lambda: memory.waiting_count == 2, "the limit")
@@ -121,7 +121,7 @@ async def wait_for_watchers(api: ApiHarness, count: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1 << 20, 8 << 20], ids=["cached", "too large for the cache"])
-async def test_watcher_without_room_that_does_not_read_delays_no_other_watcher(api: ApiHarness, size: int) -> None:
+async def test_watcher_without_memory_that_does_not_read_delays_no_other_watcher(api: ApiHarness, size: int) -> None:
     set_list(api, 500, 10_000)
     for _ in range(2):
         await api.get(LIST)
@@ -131,14 +131,14 @@ async def test_watcher_without_room_that_does_not_read_delays_no_other_watcher(a
         await wait_for_watchers(api, count)
     expected = set_list(api, 500, size)
     api.delegate.replies[methods.KVS_LIST] = replace(api.delegate.replies[methods.KVS_LIST], index=META["index"] + 1)
-    with take_room("127.0.0.1"), closing(other_host.writer):
+    with reserve_all("127.0.0.1"), closing(other_host.writer):
         watch, api.delegate.watch = api.delegate.watch, FakeWatch()
         watch.fired = True
         async with asyncio.timeout(10):
             assert (await other_host.receive()).body == expected
 
 
-async def test_shared_encoding_does_not_wait_for_the_room_of_the_first_query(
+async def test_shared_encoding_does_not_wait_for_the_memory_of_the_first_query(
     api: ApiHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected, shared = set_list(api, 500, 1 << 20), _SharedResult(SharedResults().cache, "entries")
@@ -148,7 +148,7 @@ async def test_shared_encoding_does_not_wait_for_the_room_of_the_first_query(
 
     monkeypatch.setattr(api.delegate, "call_watched", call_watched)
     first, other_host = await api.connect(), await connect_other_host(api)
-    with take_room("127.0.0.1"), closing(other_host.writer):
+    with reserve_all("127.0.0.1"), closing(other_host.writer):
         first.send(encode_request("GET", f"{LIST}&index=1"))
         await wait_until(lambda: get_response_memory().waiting_count == 1, "the limit")
         async with asyncio.timeout(10):

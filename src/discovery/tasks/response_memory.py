@@ -6,9 +6,10 @@ Work without a share, such as Raft, gossip and DNS, is not affected.
 
 The size of a response is unknown until it is complete, so it counts as a quarter of the limit. No response counts more, so that
 each can be sent. One client gets half of the limit, and the clients that wait alternate. A body that exists already, as in a
-cache, is sent at once. It is counted, but takes no room from others: repeated reads of it could otherwise delay them for ever.
+cache, is sent at once. It is counted, but does not reduce the limit for others: repeated reads of it could otherwise delay them
+for ever.
 
-A share without progress is ended when others need its room. So neither a client that does not read nor a silent server can stop
+A share without progress is ended when others need its memory. So neither a client that does not read nor a silent server can stop
 other responses, and two agents cannot wait for each other for ever.
 """
 
@@ -25,18 +26,18 @@ MAX_BYTES: Final = 32 << 20
 SHARE_BYTES: Final = MAX_BYTES // 4
 _CLIENT_BYTES: Final = MAX_BYTES // 2
 LARGE_BYTES: Final = 256 * 1024
-"""Size above which a response needs room."""
+"""Size above which a response needs memory."""
 STALL_SECONDS = 5.0
 """Time without progress after which a share may be ended."""
 _CHECKS_PER_STALL: Final = 5
 
 
-class NoRoom(Exception):
+class LimitReached(Exception):
     """A result is large, and `Share.try_acquire` has failed."""
 
 
 class _Block:
-    """Counted memory, and the number of shares that use it. It takes the room of `client`, unless that is None."""
+    """Counted memory, and the number of shares that use it. It counts against `client`, unless that is None."""
 
     __slots__ = ("client", "key", "size", "users")
 
@@ -76,12 +77,12 @@ class Share:
             await self.admitted.wait()
 
     def hold(self, body: object, size: int) -> None:
-        """Count a finished `body` instead of the estimate, also without room. The same object counts once for all requests."""
+        """Count a finished `body` instead of the estimate, also above the limit. The same object counts once for all requests."""
         if not self.is_closed:
             self._get_memory().count(self, id(body), min(size, SHARE_BYTES))
 
     def release(self) -> None:
-        """Give the room back, because the request holds no large result now. It may acquire it again."""
+        """Free the memory, because the request holds no large result now. It may acquire it again."""
         if self.memory is not None:
             self.is_admitted = False
             self.memory.uncount(self)
@@ -118,8 +119,8 @@ class ResponseMemory:
         return sum(map(len, self._waiting.values()))
 
     def try_admit(self, share: Share) -> bool:
-        # Waiting shares get all room at once, so this cannot take theirs.
-        if not (share.is_admitted or self._has_room(share.client)):
+        # Waiting shares get all free memory at once, so this cannot take theirs.
+        if not (share.is_admitted or self._can_reserve(share.client)):
             return False
         share.is_admitted, share.progress_at = True, asyncio.get_running_loop().time()
         if share not in self._holders:
@@ -179,11 +180,11 @@ class ResponseMemory:
     def _is_full(self) -> bool:
         return self._reserved_bytes + SHARE_BYTES > MAX_BYTES
 
-    def _has_room(self, client: str) -> bool:
+    def _can_reserve(self, client: str) -> bool:
         return not self._is_full() and self._reserved_by_client[client] + SHARE_BYTES <= _CLIENT_BYTES
 
     def _admit_waiting(self, *, newest_first: bool = False) -> None:
-        while not self._is_full() and (client := next(filter(self._has_room, self._waiting), None)) is not None:
+        while not self._is_full() and (client := next(filter(self._can_reserve, self._waiting), None)) is not None:
             shares = self._waiting[client] = self._waiting.pop(client)
             share = next(reversed(shares) if newest_first else iter(shares))
             self.dequeue(share)

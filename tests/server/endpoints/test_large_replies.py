@@ -1,4 +1,4 @@
-"""Large lists need room in the limit of each agent through which they pass."""
+"""Large lists need memory in the limit of each agent through which they pass."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
@@ -39,8 +39,8 @@ def _long_patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(response_memory, "STALL_SECONDS", 3600.0)
 
 
-def take_room(client: str) -> ExitStack:
-    """Take all room of `client` until the result is closed."""
+def reserve_all(client: str) -> ExitStack:
+    """Reserve all memory of `client` until the result is closed."""
     stack = ExitStack()
     for _ in range(2):
         assert stack.enter_context(closing(Share(client))).try_acquire()
@@ -69,7 +69,7 @@ async def serve(requests: list[KeyRequest], rows: list[DirEntry] = ROWS) -> Asyn
 async def test_server_sends_small_replies_while_large_ones_wait() -> None:
     memory = get_response_memory()
     async with serve([]) as (address, pool):
-        with take_room("127.0.0.1"):
+        with reserve_all("127.0.0.1"):
             calls = [asyncio.create_task(pool.call(address, methods.KVS_LIST, LARGE)) for _ in range(10)]
             await wait_until(lambda: memory.waiting_count == 10, "the limit")
             assert (await pool.call(address, methods.KVS_LIST, SMALL)).entries == ROWS[:100]
@@ -80,11 +80,11 @@ async def test_server_sends_small_replies_while_large_ones_wait() -> None:
 
 
 @pytest.mark.parametrize("index", [0, 1])
-async def test_agent_without_room_repeats_a_query_with_a_large_reply(index: int) -> None:
+async def test_agent_without_memory_repeats_a_query_with_a_large_reply(index: int) -> None:
     memory, requests = get_response_memory(), list[KeyRequest]()
     request = replace(LARGE, min_query_index=index)
     async with serve(requests) as (address, pool):
-        with take_room("app"):
+        with reserve_all("app"):
             calls = []
             for _ in range(2):
                 calls.append(asyncio.create_task(call_for_app(pool.call(address, methods.KVS_LIST, request))))
@@ -96,7 +96,7 @@ async def test_agent_without_room_repeats_a_query_with_a_large_reply(index: int)
     assert not memory.used_bytes
 
 
-async def test_equal_queries_are_cancelled_with_the_first_that_has_no_room() -> None:
+async def test_equal_queries_are_cancelled_with_the_first_that_has_no_memory() -> None:
     memory, started, release = get_response_memory(), list[KeyRequest](), asyncio.Event()
 
     async def dispatch(_method: str, request: Any) -> IndexedDirEntries:
@@ -108,7 +108,7 @@ async def test_equal_queries_are_cancelled_with_the_first_that_has_no_room() -> 
     server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST})
     listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed})
     async with start_listener(listener) as address, open_pool() as pool:
-        with take_room("app"):
+        with reserve_all("app"):
             calls = asyncio.gather(*(call_for_app(pool.call(address, methods.KVS_LIST, LARGE)) for _ in range(3)))
             await wait_until(lambda: memory.waiting_count == 3, "the limit")
         release.set()
@@ -129,14 +129,14 @@ async def test_caller_that_does_not_read_is_disconnected_if_others_wait(
     await wait_until(lambda: not memory.used_bytes, "the end of the calls")
 
 
-async def test_long_list_is_read_when_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_list_is_read_when_memory_is_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_store, "LONG_LIST", 1)
     monkeypatch.setattr(store_reads, "_LARGE_ROWS", 20)
     memory = get_response_memory()
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
         await asyncio.gather(*(leader.put(f"large/{number}") for number in range(30)))
-        with take_room("app"):
+        with reserve_all("app"):
             listing = asyncio.create_task(call_for_app(leader.server.call(methods.KVS_LIST, LARGE)))
             await wait_until(lambda: memory.waiting_count == 1, "the limit")
             assert (await call_for_app(leader.server.call(methods.KVS_LIST, KeyRequest(key="large/1")))).entries
@@ -180,7 +180,7 @@ def test_caller_that_reads_a_part_of_many_megabytes_stays_connected(
     simulate(scenario())
 
 
-async def test_reply_without_room_holds_no_large_part_during_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reply_without_memory_holds_no_large_part_during_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     pause = AsyncMock()
     monkeypatch.setattr(long_messages, "Pauses", lambda: Mock(pause_if_due=pause))
     reply = IndexedDirEntries(entries=[DirEntry(key="k", value=bytes(response_memory.LARGE_BYTES))])

@@ -32,7 +32,7 @@ from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists, runtime
-from discovery.tasks.response_memory import NoRoom, response_share
+from discovery.tasks.response_memory import LimitReached, response_share
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, run_decoder
@@ -400,7 +400,7 @@ class RequestContext:
             encoded = Reply(200, b"", JSON)
             try:
                 encoded.set_body(await encode_within(share, value, pretty=self.pretty))
-            except NoRoom:
+            except LimitReached:
                 return None
             if accepts_gzip and is_compressed_in_thread(encoded):
                 await compress_in_thread(encoded)
@@ -412,9 +412,9 @@ class RequestContext:
         accepts_gzip, share = self.request.head.accepts_gzip, response_share.get()
         step = "json"
         while (encoded := await self.compute_once((step, accepts_gzip), encode, count_bytes)) is None:
-            # Each query waits for its own room. Otherwise all would wait behind the other responses of the first one's client.
+            # Each query waits for its own memory. Otherwise all would wait behind the other responses of the first one's client.
             await share.acquire()
-            step += " with room"
+            step += " with memory"
         return replace(
             reply,
             body=encoded.body,

@@ -13,7 +13,7 @@ import msgspec
 from discovery.model.records import Record
 from discovery.model.requests import NodeInfo
 from discovery.tasks import Pauses
-from discovery.tasks.response_memory import LARGE_BYTES, NoRoom, Share, response_share
+from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 
 from .reply import LazyParts, to_json
 
@@ -30,22 +30,22 @@ _ENCODED_PLACEHOLDER: Final = to_json(_PLACEHOLDER)
 
 
 async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | LazyParts:
-    """Return `to_json(value)` in one or more parts. Wait if it is large, and the agent has no room for it."""
+    """Return `to_json(value)` in one or more parts. Wait if it is large, and the limit for responses is reached."""
     share = response_share.get()
     while True:
         try:
             return await encode_within(share, value, pretty=pretty)
-        except NoRoom:
+        except LimitReached:
             pass
         await share.acquire()
 
 
 async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes] | LazyParts:
-    """Encode like `encode_json`, but raise `NoRoom` instead of waiting."""
+    """Encode like `encode_json`, but raise `LimitReached` instead of waiting."""
     if _count_rows(value) <= _MAX_ROWS:
         data = to_json(value, pretty=pretty)
         if len(data) > LARGE_BYTES and not share.try_acquire():
-            raise NoRoom
+            raise LimitReached
         return [data]
     pauses = Pauses()
     parts: list[bytes] = []
@@ -53,7 +53,7 @@ async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes
     for part in _encode_parts(value, pretty=pretty):
         size += len(part)
         if part and size > LARGE_BYTES and not share.try_acquire():
-            raise NoRoom
+            raise LimitReached
         if size > _MAX_HELD_BYTES and type(value) is list:
             parts, is_held = [], False
         elif part:

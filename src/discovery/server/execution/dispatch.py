@@ -42,7 +42,7 @@ from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, run_in_steps, runtime
 from discovery.tasks.authors import track_author
-from discovery.tasks.response_memory import NoRoom, response_share
+from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
@@ -542,10 +542,10 @@ class Dispatcher:
             )
         share = response_share.get()
         while True:
-            with suppress(NoRoom):
+            with suppress(LimitReached):
                 reading = await read_list()
                 if reading.shared is not None:
-                    # The query may wait for the encoding of an identical one, which needs the room.
+                    # The query may wait for the encoding of an identical one, which needs the memory.
                     share.release()
                 return reading
             await share.acquire()

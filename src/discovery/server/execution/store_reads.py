@@ -13,7 +13,7 @@ from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, client_address
-from discovery.tasks.response_memory import NoRoom, response_share
+from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.rpc.backlog import caller_backlog
 
 from .selection import Selection
@@ -81,13 +81,13 @@ class LongReadLimit:
 
 
 async def join_rows(chunks: Chunks[Any]) -> list[Any]:
-    """Return the rows of all chunks, with pauses. Raises `NoRoom`."""
+    """Return the rows of all chunks, with pauses. Raises `LimitReached`."""
     pauses, share = Pauses(), response_share.get()
     rows: list[Any] = []
     for chunk in chunks:
         rows += chunk
         if len(rows) > _LARGE_ROWS and not share.try_acquire():
-            raise NoRoom
+            raise LimitReached
         await pauses.pause_if_due()
     return rows
 

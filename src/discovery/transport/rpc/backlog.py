@@ -2,7 +2,7 @@
 
 A client can request long replies on thousands of streams and read none of them. So a reply is encoded only as fast as the client
 reads, and the rows that wait for this count as memory of the connection (`RpcBuffers`). The large reply of a query also needs
-room in the limit of the whole agent (`tasks/response_memory.py`).
+memory in the limit of the whole agent (`tasks/response_memory.py`).
 """
 
 import asyncio
@@ -34,7 +34,7 @@ _ROW_BYTES: Final = 32
 """Estimated memory for one row of a reply that is not encoded yet. The row shares most of its data with the store."""
 _SHORT_REPLY_BYTES: Final = 64 * _ROW_BYTES
 _MAX_LONG_REPLIES: Final = 8
-"""Number of longer replies whose parts alternate, of those that need no room. The client stores them until they are complete."""
+"""Number of longer replies whose parts alternate, of those outside that limit. The client stores them until they are complete."""
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
@@ -87,21 +87,21 @@ class Backlog:
         size = min(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES, _MAX_COUNTED_BYTES)
         shared = self.take_shared(reply)
         # A shared encoding exists once for all. Other replies than those of queries may contain the results of writes.
-        needs_room = shared is None and isinstance(reply, QueryMeta)
+        needs_memory = shared is None and isinstance(reply, QueryMeta)
         share, part_count = response_share.get(), 0
         share.on_stall = self._on_stall
         self._add_waiting(size)
         try:
-            async with self._long_replies if size > _SHORT_REPLY_BYTES and not needs_room else nullcontext():
+            async with self._long_replies if size > _SHORT_REPLY_BYTES and not needs_memory else nullcontext():
                 while not part_count:
                     await self._wait_for_time_and_space()
                     async with aclosing(encode_in_parts(reply, shared)) as parts:
                         async for part in parts:
                             part_bytes = sum(map(len, part))
-                            has_room = not needs_room or part_bytes < LARGE_BYTES or share.try_acquire()
+                            has_memory = not needs_memory or part_bytes < LARGE_BYTES or share.try_acquire()
                             if part_count:
                                 await self._wait_with_part(part_bytes)
-                            elif not has_room:
+                            elif not has_memory:
                                 del part
                                 break
                             yield part

@@ -21,7 +21,7 @@ from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Req
 from discovery.model.query import is_blocking
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.tasks import cancel_task, load_module, start_task
-from discovery.tasks.response_memory import LARGE_BYTES, NoRoom, Share, response_share
+from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
@@ -105,7 +105,7 @@ class RpcPool:
         self._dials: dict[str, _Dial] = {}
         """Attempts to connect, by address."""
         self._large_queries: Counter[tuple[str, bytes]] = Counter()
-        """Methods and requests that wait for room. An equal one waits at once, so that the server executes it only once."""
+        """Methods and requests that wait for memory. An equal one waits at once, so that the server executes it only once."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
 
@@ -128,7 +128,7 @@ class RpcPool:
         return reply
 
     async def _query(self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None) -> Reply:
-        """Call a read. If this agent has no room for a large reply, cancel the call, and repeat it when there is.
+        """Call a read. If a large reply exceeds the limit for responses, cancel the call, and repeat it later.
 
         To stop reading the stream instead would fill the server's buffer for this connection, and delay all other replies.
         """
@@ -136,16 +136,16 @@ class RpcPool:
         if is_blocking(request):
             share.release()
         elif (method, body) in self._large_queries:
-            await self._wait_for_room(share, (method, body))
+            await self._wait_for_memory(share, (method, body))
         while True:
-            with suppress(NoRoom):
+            with suppress(LimitReached):
                 return await self.call_encoded(address, method, body, timeout, share)
-            await self._wait_for_room(share, (method, body))
+            await self._wait_for_memory(share, (method, body))
             if is_blocking(request):
                 # The wait is over, also if the data has not changed.
                 body = go_msgpack.encode(msgspec.structs.replace(request, max_query_time=1))
 
-    async def _wait_for_room(self, share: Share, query: tuple[str, bytes]) -> None:
+    async def _wait_for_memory(self, share: Share, query: tuple[str, bytes]) -> None:
         self._large_queries[query] += 1
         try:
             await share.acquire()
@@ -157,7 +157,7 @@ class RpcPool:
     async def call_encoded(
         self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None, share: Share | None = None
     ) -> Reply:
-        """Call a method like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `NoRoom`."""
+        """Work like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `LimitReached`."""
         connection = self._connections.get(address)
         try:
             async with asyncio.timeout(timeout):
@@ -398,7 +398,7 @@ class ServerConnection(MultiplexedConnection):
         self._last_used = asyncio.get_running_loop().time()
 
     async def call(self, number: int, method: str, body: bytes, share: Share | None = None) -> bytes | memoryview:
-        """Send an encoded request, and return the encoded reply. Raises `RpcError`, `NoReply`, and `NoRoom` for `share`."""
+        """Send an encoded request, and return the encoded reply. Raises `RpcError`, `NoReply`, and `LimitReached` for `share`."""
         if self.closing or not (self._idle or self.session.can_open_stream):
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
@@ -500,7 +500,7 @@ class ServerConnection(MultiplexedConnection):
             self._abort(str(error))
             return
         if stream.share is not None and stream.parser.partial_bytes >= LARGE_BYTES and not stream.share.try_acquire():
-            self._cancel_without_room(stream.query)
+            self._cancel_without_memory(stream.query)
             return
         self.session.extend_window(stream_id, len(data))
         if not messages:
@@ -512,13 +512,13 @@ class ServerConnection(MultiplexedConnection):
             return
         stream.reply.set_result(messages[0])
 
-    def _cancel_without_room(self, query: tuple[str, bytes] | None) -> None:
-        """Cancel all calls of a query whose reply is large, except those with room. The server may not have started them yet."""
+    def _cancel_without_memory(self, query: tuple[str, bytes] | None) -> None:
+        """Cancel all calls of a query whose reply is large, except admitted ones. The server may not have started them yet."""
         for stream_id, stream in list(self._streams.items()):
             share, reply = stream.share, stream.reply
             if stream.query == query and share and reply and not (reply.done() or share.try_acquire()):
                 stream.parser.clear()
-                reply.set_exception(NoRoom())
+                reply.set_exception(LimitReached())
                 self._reset_stream(stream_id)
 
     def data_received(self, data: bytes) -> None:

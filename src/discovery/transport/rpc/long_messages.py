@@ -26,7 +26,7 @@ async def encode_in_parts(message: object, shared: SharedResult | None = None) -
             pending, size, is_first = [], 0, False
         pending.append(chunk)
         size += len(chunk)
-        # A large first part has no room yet. During a pause, any number of other replies could encode theirs.
+        # A large first part is not counted yet. During a pause, any number of other replies could encode theirs.
         if not (is_first and size >= _PART_BYTES):
             await pauses.pause_if_due()
     yield pending
