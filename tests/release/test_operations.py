@@ -49,6 +49,7 @@ class Release:
 
     @contextmanager
     def _on_node(self, node: str) -> Iterator[None]:
+        # The kernel shows the files of the enclosure under its first process, on any Linux.
         with moved_into(f"/proc/{self.namespace.kubernetes.enclosure.process_id}/root/run/netns/{node}"):
             yield
 
