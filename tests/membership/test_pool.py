@@ -305,9 +305,12 @@ async def test_coordinates_are_learned_from_acks(pools: PoolFactory) -> None:
     assert b.gossip.coordinate_of("b") == b.gossip.coordinate()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_pool_updates_agent_metrics(pools: PoolFactory) -> None:
     metrics = Metrics()
-    a, b = await pools.start("a", metrics=metrics), await pools.start("b")
+    # The first periodic push/pull comes at a random moment, and would count beside that of the join.
+    timing = replace(LOCAL, push_pull_interval=1e9)
+    a, b = await pools.start("a", metrics=metrics, timing=timing), await pools.start("b", timing=timing)
     await a.gossip.join([b.address])
     me = a.gossip.local_member()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
