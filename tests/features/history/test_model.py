@@ -326,6 +326,18 @@ def test_new_history_does_not_get_earlier_values() -> None:
         assert rig.connection.execute("SELECT action, value FROM kv").fetchall() == [("found", b"2")]
 
 
+@pytest.mark.parametrize("is_new_history", [True, False])
+def test_rollback_of_a_creation_needs_no_earlier_versions(is_new_history: bool) -> None:
+    with run_rig() as rig:
+        rig.perform(*write(b"1", b"2", None))
+        if is_new_history:
+            rig.connection.execute("DELETE FROM meta WHERE name = 'position of kv'")
+        rig.perform(("restart",) if is_new_history else ("change_server",), ("catch_up",), *record(b"3"))
+        assert [(row["Action"], row["AfterGap"]) for row in rig.read("kv")["Rows"]] == [("created", False)]
+        assert bool(rig.read("gaps")["Rows"]) != is_new_history
+        assert rig.roll_back(KEYS[0]) == rig.versions[KEYS[0]][-2] == Content()
+
+
 def test_locks_are_no_versions() -> None:
     with run_rig() as rig:
         locks = [(name, KEYS[0], b"2") for name in ("acquire", "release")] * 2 * BOUND.versions
