@@ -229,7 +229,7 @@ def _identify(row: Row) -> str:
 def _compare(item: _Item, rows: list[Row], gaps: list[tuple[float, float]], details: str) -> None:
     """Check the rows of one item, oldest first. `gaps` are the periods in which its changes may be missing."""
     contents, position, recorded = [change.content for change in item.changes], -1, set()
-    for row in rows:
+    for older, row in zip([None, *rows], rows, strict=False):
         content = _read_content(row)
         if content not in contents[position + 1 :]:
             # A restore returns to an earlier state, and a change that ran beside it may follow.
@@ -246,7 +246,10 @@ def _compare(item: _Item, rows: list[Row], gaps: list[tuple[float, float]], deta
             is_right = (author.get("AccessorID"), author.get("Agent", "").lower()) == (change.accessor, change.agent.lower())
             assert is_right or (content is None and len(gaps) > 1), f"{row} does not have the author of {change}"
         if item.table == "kv" and (row is not rows[0] or row["Action"] != "found"):
-            assert row["AfterGap"] or not has_skipped, f"a rollback would skip a version before {row}; {details}"
+            # A rollback of a creation deletes the key, whatever it had before its last deletion. The next loop checks those.
+            shows_absence = row["Action"] == "created" and (older is None or older["Action"] == "deleted")
+            is_linked = not has_skipped or (shows_absence and contents[position - 1] is None)
+            assert row["AfterGap"] or is_linked, f"a rollback would skip a version before {row}; {details}"
     for position, change in enumerate(item.changes):
         is_in_gap = any(start <= change.returned and change.called <= end for start, end in gaps)
         assert position in recorded or is_in_gap or change.tick >= item.restored, f"{change} is lost; {details}"
