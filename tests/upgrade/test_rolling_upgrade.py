@@ -1,24 +1,40 @@
-"""The procedure of docs/upgrading.md on three servers, while a client agent is under load."""
+"""The procedure of docs/upgrading.md with mutual TLS, encrypted gossip and ACLs, while client agents are under load.
 
+Three servers and then a client agent are upgraded, and rolled back in the same order. A second client agent keeps its release.
+"""
+
+import base64
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import Agent, Cluster, running, until
+from tests.transport.certificates import Authority
 
 from . import sample_data
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release
 
+GOSSIP_KEY = base64.b64encode(bytes(range(32))).decode()
+RULES = """
+key_prefix "load/" { policy = "write" }
+key "old/lock" { policy = "read" }
+node_prefix "load-" { policy = "write" }
+node "old" { policy = "read" }
+service "old" { policy = "read" }
+"""
+
 
 class Load:
-    """Clients that send requests without pause. Each stops at its first failure."""
+    """Clients that send requests without pause, over HTTP with `token`. Each stops at its first failure."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, token: str) -> None:
         self._agent = agent
+        self._token = token
         self._stopped = threading.Event()
+        self.prefix = f"load/{agent.name}/"
         self.keys: list[str] = []
 
     @contextlib.contextmanager
@@ -43,13 +59,13 @@ class Load:
         for number in itertools.takewhile(lambda _: not self._stopped.is_set(), itertools.count()):
             client(number)
 
-    def _request(self, method: str, path: str, body: object = None) -> bytes:
-        status, _, data = self._agent.status_of(method, f"/v1/{path}", body)
-        assert status == 200, (method, path, data)
+    def _request(self, method: str, path: str, body: object = None, *, expected: int = 200) -> bytes:
+        status, _, data = self._agent.status_of(method, f"/v1/{path}{'&' if '?' in path else '?'}token={self._token}", body)
+        assert status == expected, (self._agent.name, method, path, data)
         return data
 
     def _write_key(self, number: int) -> None:
-        key = f"load/{number:08}"
+        key = f"{self.prefix}{number:08}"
         # The check-and-set fails if the write is executed twice.
         assert self._request("PUT", f"kv/{key}?cas=0", b"value").strip() == b"true"
         assert self._request("GET", f"kv/{key}?raw&consistent") == b"value"
@@ -57,20 +73,22 @@ class Load:
 
     def _register(self, number: int) -> None:
         check = {"Name": "load", "Status": ("passing", "critical")[number % 2]}
-        self._request("PUT", "catalog/register", {"Node": "load", "Address": "192.0.2.2", "Check": check})
+        self._request("PUT", "catalog/register", {"Node": f"load-{self._agent.name}", "Address": "192.0.2.2", "Check": check})
 
     def _watch(self, _number: int) -> None:
         index = self._agent.exchange("GET", "/v1/kv/old/lock")[1]["X-Consul-Index"]
         assert self._request("GET", f"kv/old/lock?raw&index={index}&wait=1s") == b"held"
+        self._request("GET", "kv/old/binary", expected=403)
 
     def _resolve(self, _number: int) -> None:
         assert b"192.0.2.1" in self._request("GET", "health/service/old")
         assert [str(record.rdata) for record in self._agent.dns("old.service.consul").rr] == ["192.0.2.1"]
 
 
-def replace(server: Agent, release: Release, load: Load) -> None:
+def replace(server: Agent, release: Release, loads: Sequence[Load]) -> None:
     release.start(server)
-    server.wait_for_value(load.wait_for_writes(), b"value")
+    for load in loads:
+        server.wait_for_value(load.wait_for_writes(), b"value")
     until(lambda: server.http("GET", "/v1/operator/autopilot/health")["FailureTolerance"] == 1, "three healthy servers")
 
 
@@ -79,30 +97,41 @@ def compare_states(server: Agent) -> set[str] | None:
     return None if "unknown" in statuses else statuses
 
 
+def require_tls(agent: Agent, authority: Authority, role: str) -> None:
+    certificate, key = authority.issue(agent.name, f"{role}.dc1.consul")
+    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+    verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
+    agent.flags = (*agent.flags, f"-hcl=tls {{ internal_rpc {{ {files} {verify} }} }}", f"-encrypt={GOSSIP_KEY}")
+
+
 def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release) -> None:
     # With so short a log, a restarted server receives a snapshot from its leader.
     flags = [*sample_data.FLAGS, FREQUENT_SNAPSHOTS, "-hcl=performance { raft_multiplier = 3 }"]
-    cluster = Cluster(tmp_path, 3, clients=1, flags=flags)
-    [client] = cluster.clients
+    cluster, authority = Cluster(tmp_path, 3, clients=2, flags=flags), Authority(tmp_path)
+    older, newer = cluster.clients
     for agent in cluster.agents:
         agent.prefix = previous.prefix
-    try:
-        cluster.start()
-        old = sample_data.write(client, "old")
-        load = Load(client)
-        with load.running():
+        require_tls(agent, authority, "server" if agent in cluster.servers else "client")
+    with running(cluster):
+        assert all("TLS-Outgoing: true, TLS-Incoming: true" in agent.log() for agent in cluster.agents)
+        old = sample_data.write(newer, "old")
+        policy = older.http("PUT", "/v1/acl/policy", {"Name": "load", "Rules": RULES})
+        token = older.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+        loads = [Load(client, token) for client in (older, newer)]
+        with loads[0].running():
             for server in [*cluster.followers(), cluster.leader()]:
-                replace(server, CURRENT, load)
-            sample_data.verify(client, old)
-            new = sample_data.write(client, "new")
+                replace(server, CURRENT, loads[:1])
+            sample_data.verify(older, old, local=False)
+            sample_data.verify(CURRENT.start(newer), old)
+            new = sample_data.write(newer, "new")
             assert until(lambda: compare_states(cluster.servers[0]), "a comparison of all servers") == {"agrees"}
-            for server in [cluster.leader(), *cluster.followers()]:
-                replace(server, previous, load)
-        for server in cluster.servers:
+            with loads[1].running():
+                for server in [cluster.leader(), *cluster.followers()]:
+                    replace(server, previous, loads)
+            sample_data.verify(newer, old | new)
+            sample_data.write(newer, "newer-client")
+            sample_data.verify_after_rollback(previous.start(newer), old | new)
+        for server, load in itertools.product(cluster.servers, loads):
             server.wait_for_value(load.keys[-1], b"value")
-            assert server.http("GET", "/v1/kv/load/?keys&stale") == load.keys
-            assert "Traceback" not in server.log()
-        sample_data.verify(CURRENT.start(client), old | new)
-        sample_data.write(client, "newer-client")
-    finally:
-        cluster.stop()
+            assert server.http("GET", f"/v1/kv/{load.prefix}?keys&stale") == load.keys
+        assert [agent.name for agent in cluster.agents if "Traceback" in agent.log()] == []
