@@ -8,10 +8,20 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.cluster.agents import until
-
-from . import sample_data
-from .releases import BACKUP, CURRENT, DATA_DIR, FILES, FREQUENT_SNAPSHOTS, RESPONSES, list_snapshots, stop, unpack_previous
+from . import complete_data, sample_data
+from .releases import (
+    BACKUP,
+    COMPLETE,
+    CURRENT,
+    DATA_DIR,
+    FILES,
+    FREQUENT_SNAPSHOTS,
+    RESPONSES,
+    Release,
+    stop,
+    unpack_previous,
+    wait_for_snapshot,
+)
 
 _ROOT = Path(__file__).parents[2]
 
@@ -27,14 +37,12 @@ def build_wheel(folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def record_data(folder: Path) -> None:
+def record_data(release: Release, folder: Path) -> None:
     """Let the wheel write a data directory with objects in a snapshot, and others in the log only."""
-    release = unpack_previous(folder / "release")
     first, second = sample_data.create_server(folder, FREQUENT_SNAPSHOTS), sample_data.create_server(folder)
     try:
         responses = sample_data.write(release.start(first), "in-snapshot")
-        earlier = list_snapshots(first)
-        until(lambda: first.put("filler", b"") and len(list_snapshots(first) - earlier) > 1, "a snapshot with all objects")
+        wait_for_snapshot(first)
         stop(first)
         responses |= sample_data.write(release.start(second), "in-log")
         BACKUP.write_bytes(second.exchange("GET", "/v1/snapshot")[2])
@@ -55,7 +63,9 @@ def main() -> None:
         shutil.rmtree(FILES, ignore_errors=True)
         FILES.mkdir()
         shutil.copy(wheel, FILES)
-        record_data(Path(folder))
+        release = unpack_previous(Path(folder, "release"))
+        record_data(release, Path(folder))
+        complete_data.record(release, Path(folder), COMPLETE)
 
 
 if __name__ == "__main__":

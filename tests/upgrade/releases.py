@@ -12,6 +12,8 @@ FILES = Path(__file__).parent / "previous"
 DATA_DIR = FILES / "data-dir.tar.gz"
 BACKUP = FILES / "backup.snap"
 RESPONSES = FILES / "responses.json"
+COMPLETE = FILES / "complete"
+"""Folder with files of the same names for three servers (`complete_data.py`). Release 0.2.0 has none."""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 
@@ -53,5 +55,11 @@ def stop(agent: Agent) -> None:
         agent.wait()
 
 
-def list_snapshots(agent: Agent) -> set[Path]:
+def wait_for_snapshot(server: Agent) -> None:
+    """Wait until a server with `FREQUENT_SNAPSHOTS` has one with all earlier writes. The first new one may have begun before."""
+    earlier = _list_snapshots(server)
+    until(lambda: server.put("filler", b"") and len(_list_snapshots(server) - earlier) > 1, "a snapshot with all writes")
+
+
+def _list_snapshots(agent: Agent) -> set[Path]:
     return set(agent.data_dir.glob("raft/snapshots/*.snapshot"))

@@ -1,13 +1,13 @@
-"""One object of each kind that an agent stores."""
+"""Objects of the main kinds, which this release and the previous one can write. `complete_data.py` has all kinds."""
 
 from pathlib import Path
 from typing import Any
 
 from tests.cluster.agents import Agent, until
 
-_TOKEN = "6f1c2a54-0b7e-4d39-8a15-3c9e7d2b4f60"
+TOKEN = "6f1c2a54-0b7e-4d39-8a15-3c9e7d2b4f60"
 FLAGS = (
-    f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{_TOKEN}" default = "{_TOKEN}" }} }}',
+    f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{TOKEN}" default = "{TOKEN}" }} }}',
     "-hcl=connect { enabled = true }",
 )
 _EMPTY_IN_ONE_RELEASE = {
@@ -53,7 +53,7 @@ def verify(agent: Agent, responses: dict[str, Any], *, local: bool = True) -> No
     """Assert that `agent` returns `responses`. `local`: also those about its own services."""
     for path, expected in responses.items():
         if local or not path.startswith("agent/"):
-            assert _without_listed_fields(agent.http("GET", f"/v1/{path}")) == _without_listed_fields(expected), path
+            compare(agent.http("GET", f"/v1/{path}"), expected, path)
 
 
 def verify_after_rollback(agent: Agent, responses: dict[str, Any]) -> None:
@@ -61,7 +61,12 @@ def verify_after_rollback(agent: Agent, responses: dict[str, Any]) -> None:
     for path, later in responses.items():
         found = agent.http("GET", f"/v1/{path}")
         assert found, path
-        assert _without_listed_fields(later) == _without_listed_fields(found), path
+        compare(found, later, path)
+
+
+def compare(found: Any, expected: Any, path: str) -> None:
+    """Assert that the responses of two releases show the same objects."""
+    assert _without_listed_fields(found) == _without_listed_fields(expected), (path, found, expected)
 
 
 def _without_listed_fields(response: Any) -> Any:

@@ -11,7 +11,7 @@ from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, until
 from tests.schema import SCHEMA
 
 from . import later_agent
-from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, list_snapshots, stop
+from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot
 
 QUERY = {"Name": "web", "Service": {"Service": "web"}}
 REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'
@@ -47,8 +47,7 @@ def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path,
         until(lambda: first.http("POST", "/v1/query", QUERY), "the capability")
         assert len(until(lambda: last.http("GET", "/v1/query?stale"), "the query")) == 1
         first.http("PUT", "/v1/snapshot", first.exchange("GET", "/v1/snapshot")[2])
-        earlier = list_snapshots(last)
-        until(lambda: first.put("filler", b"") and len(list_snapshots(last) - earlier) > 1, "a snapshot with the query")
+        wait_for_snapshot(last)
 
         stop(last)
         last.program, last.prefix = usual, previous.prefix
