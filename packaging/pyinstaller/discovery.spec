@@ -13,8 +13,8 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from PyInstaller.utils.hooks import collect_submodules, copy_metadata
 
-DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "pytest", "setuptools", "tkinter", "unittest"]
-"""Not pydoc, which kubernetes-asyncio imports."""
+DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "PyInstaller", "pytest", "setuptools", "tkinter", "unittest"]
+"""Not pydoc, which kubernetes-asyncio imports. A hook in the package of lark imports PyInstaller."""
 AWS_SERVICES = {"ec2", "ecs", "sso", "sso-oidc", "sts"}
 """Those that cloud join and its credentials need. botocore describes about 400."""
 BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyx"}
