@@ -1,0 +1,41 @@
+# shellcheck shell=bash
+# The version and the files of the Debian package and the rpm. Their build scripts read this file.
+
+# Both formats sort 1.0.0~dev0 before 1.0.0~rc1 and that before 1.0.0, as Python does with 1.0.0.dev0 and 1.0.0rc1.
+format_version() {
+    sed -E 's/\.?(dev|rc)/~\1/' <<<"$1"
+}
+
+write() {
+    install -D -m 644 /dev/stdin "$1"
+}
+
+# Put the folder of PyInstaller and the other files below a root. The distributions differ in the folders for units and for zsh.
+#
+#   lay_out FOLDER ROOT UNIT_FOLDER ZSH_FOLDER
+lay_out() {
+    local folder=$1 root=$2 units=$3 zsh=$4
+    install -d "$root" "$root"/usr/{bin,lib}
+    cp -a "$folder" "$root/usr/lib/discovery"
+    ln -s ../lib/discovery/discovery "$root/usr/bin/discovery"
+    write "$root$units/discovery.service" <"$folder/discovery.service"
+    write "$root/usr/share/doc/discovery/copyright" <"$folder/LICENSE"
+    write "$root/etc/discovery/00-defaults.hcl" <"$(dirname "${BASH_SOURCE[0]}")/00-defaults.hcl"
+    "$folder/discovery" completion bash | write "$root/usr/share/bash-completion/completions/discovery"
+    "$folder/discovery" completion zsh | write "$root$zsh/_discovery"
+    "$folder/discovery" completion fish | write "$root/usr/share/fish/vendor_completions.d/discovery.fish"
+    "$folder/discovery" man | gzip -9n | write "$root/usr/share/man/man1/discovery.1.gz"
+}
+
+# The bundled libraries come from this machine, and may use any function of its glibc.
+find_glibc_version() {
+    getconf GNU_LIBC_VERSION | cut -d' ' -f2
+}
+
+describe() {
+    cat <<'TEXT'
+Service discovery agent that is compatible with Consul
+Services register over HTTP, and clients find healthy instances over DNS or
+HTTP. Servers form a Raft cluster that also stores keys and values.
+TEXT
+}

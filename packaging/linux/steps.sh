@@ -1,0 +1,50 @@
+# shellcheck shell=sh
+# The steps of an installation, an upgrade and a removal. Each script of the Debian package and the rpm begins with this file.
+set -e
+
+has_systemd() {
+    [ -d /run/systemd/system ]
+}
+
+# Debian's wrapper obeys the administrator's policy-rc.d.
+control_agent() {
+    "$(command -v deb-systemd-invoke || echo systemctl)" "$1" discovery.service
+}
+
+create_user() {
+    getent group discovery >/dev/null || groupadd --system discovery
+    getent passwd discovery >/dev/null ||
+        useradd --system --gid discovery --home-dir /var/lib/discovery --shell /usr/sbin/nologin discovery
+}
+
+# Only for the first installation, so that an upgrade preserves the administrator's owners and modes. No step removes the data
+# directory or its owner: it may contain the last copy of the cluster's data.
+create_folders() {
+    install -d -m 750 -o root -g discovery /etc/discovery
+    install -d -m 750 -o discovery -g discovery /var/lib/discovery
+    echo "Configure the agent in /etc/discovery, then run: systemctl enable --now discovery"
+}
+
+reload_units() {
+    if has_systemd; then
+        systemctl daemon-reload
+    fi
+}
+
+# A running agent loads modules on demand, and cannot use those of a different version.
+restart_running_agent() {
+    reload_units
+    if has_systemd && systemctl --quiet is-active discovery.service; then
+        control_agent restart
+    fi
+}
+
+stop_agent() {
+    if has_systemd; then
+        control_agent stop
+    fi
+}
+
+disable_unit() {
+    rm -f /etc/systemd/system/multi-user.target.wants/discovery.service
+}
