@@ -1,6 +1,7 @@
 apiVersion: v2
 name: discovery
 description: Servers and client agents of discovery, with TLS, access control and encrypted gossip
-version: 0.1.0
+# scripts/release gives the archive the version of the release.
+version: 0.0.0
 appVersion: "0.3.0.dev0"
 kubeVersion: ">=1.26.0-0"
