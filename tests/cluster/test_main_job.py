@@ -27,8 +27,9 @@ def register(agent: Agent, port: int) -> None:
     agent.http("PUT", "/v1/agent/service/register", {"Name": "web", "ID": f"web-{port}", "Port": port, "Check": check})
 
 
-def test_services_and_keys_survive_the_loss_of_the_leader(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, clients=1)) as cluster:
+def run_main_job(cluster: Cluster) -> None:
+    """Start three servers and a client agent, and use services and keys before and after the loss of the leader."""
+    with running(cluster):
         client = cluster.clients[0]
         register(client, 8001)
         assert client.put("greeting", b"hello")
@@ -47,3 +48,7 @@ def test_services_and_keys_survive_the_loss_of_the_leader(tmp_path: Path) -> Non
         leader.start().ready()
         wait_for_ports([leader], {8002})
         leader.wait_for_value("greeting", b"hello")
+
+
+def test_services_and_keys_survive_the_loss_of_the_leader(tmp_path: Path) -> None:
+    run_main_job(Cluster(tmp_path, 3, clients=1))

@@ -17,6 +17,7 @@ from .debian_root import bootstrap, find_mirror, run
 PROJECT = Path(__file__).parents[2]
 PACKAGING = PROJECT / "packaging"
 PROGRAM = Path(sys.executable).with_name("discovery")
+IMAGE_REPOSITORY = "registry.example/team/discovery"
 
 
 def require(*programs: str) -> None:
@@ -25,25 +26,28 @@ def require(*programs: str) -> None:
             pytest.skip(f"{program} is not installed")
 
 
-def run_pip(build: Path, *arguments: str | Path) -> None:
-    run(sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={build}/venv/bin/python", *arguments)
-
-
 def prepare_targets(build: Path, suite: str, mirror: str) -> None:
-    """Create a Debian system in `root`, and a Python environment with the libraries of the agent in `venv`."""
+    """Create a Debian system in `root`. The one in `installers` also has Python, rpm, and the agent's libraries in `/wheels`."""
     bootstrap(build / "root", suite, mirror)
-    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
-    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements/agent.lock")
+    bootstrap(build / "installers", suite, mirror, "python3-venv", "rpm")
+    lock = PROJECT / "requirements/agent.lock"
+    run(sys.executable, "-m", "pip", "wheel", "--requirement", lock, "--wheel-dir", build / "installers/wheels")
 
 
 def build_release(folder: Path) -> None:
     """Put the release into `dist`, next to the results of `prepare_targets`."""
-    require("mmdebstrap", "objdump", "unshare")
+    require("helm", "mmdebstrap", "objdump", "rpmbuild", "unshare")
     if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
         pytest.skip("mmdebstrap needs root and mount namespaces")
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
     mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
     with package_registries(), ThreadPoolExecutor() as threads:
         targets = threads.submit(prepare_targets, folder, suite, mirror)
-        run("env", f"PYTHON={sys.executable}", PROJECT / "scripts/release", folder / "dist")
+        run(
+            "env",
+            f"PYTHON={sys.executable}",
+            f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}",
+            PROJECT / "scripts/release",
+            folder / "dist",
+        )
         targets.result()

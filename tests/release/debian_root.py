@@ -17,9 +17,9 @@ def find_mirror(suite: str) -> str | None:
     return next(iter(mirrors.split()), None)
 
 
-def bootstrap(path: Path, suite: str, mirror: str) -> None:
-    """Install the essential packages, apt and passwd, which every Debian image has."""
-    options = ["--variant=apt", "--include=passwd", "--dpkgopt=force-unsafe-io"]
+def bootstrap(path: Path, suite: str, mirror: str, *packages: str) -> None:
+    """Install `packages`, and what every Debian image has: the essential packages, apt and passwd."""
+    options = ["--variant=apt", f"--include={','.join(['passwd', *packages])}", "--dpkgopt=force-unsafe-io"]
     options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man/??", "zoneinfo/right")]
     run("unshare", "--mount", "mmdebstrap", "--mode=root", *options, suite, path, f"deb {mirror} {suite} main")
 
