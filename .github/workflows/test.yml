@@ -33,7 +33,8 @@ jobs:
 
   all:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    # The long tests take about two hours on two cores.
+    timeout-minutes: ${{ matrix.option == '--long' && 300 || 120 }}
     strategy:
       fail-fast: false
       matrix:
