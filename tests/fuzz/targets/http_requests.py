@@ -32,6 +32,7 @@ from tests.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
 
 _LONGEST_QUERY_SECONDS: Final = 0.01
 _MAX_LINE_BYTES: Final = 64 * 1024
+_TARGETS: Final = re.compile(rb" [^ \r\n]+ +HTTP/")
 _VARIABLE_PARTS: Final = re.compile(
     rb"HTTP/1\.1 100 Continue\r\n\r\n|(?<= 400 Bad Request)(?s:.*)|\r\n(?:Date|X-Consul-LastContact): [^\r]*"
 )
@@ -89,8 +90,15 @@ def _check(data: bytes) -> None:
     middle = max(1, len(data) // 2)
     packets = [packet for packet in (data[:1], data[1:middle], data[middle:]) if packet]
     assert _server.exchange(packets) == (response, writes), "the division changes the response"
-    bodies = iter(_read_bodies(data))
-    assert all((write.dir_ent.value or b"") in bodies for write in writes), "a written value is not the body of a request"
+    # The agent accepts raw bytes in a target, as Consul does, and aiohttp's parser does not. They never delimit a request.
+    bodies = map(_to_ascii, _read_bodies(_TARGETS.sub(lambda target: _to_ascii(target[0]), data)))
+    assert all(_to_ascii(write.dir_ent.value or b"") in bodies for write in writes), (
+        "a written value is not the body of a request"
+    )
+
+
+def _to_ascii(data: bytes) -> bytes:
+    return re.sub(rb"[\x80-\xff]", b"x", data)
 
 
 def _read_bodies(data: bytes) -> list[bytes]:
