@@ -10,6 +10,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
     return [pytest.param(first + number, marks=[pytest.mark.long] * (number >= short)) for number in range(short + long)]
 
 
+@pytest.mark.timeout(1200)  # Some seeds need 90 s of processor time, and get a fraction of a core.
 @pytest.mark.parametrize("seed", [*list_seeds(0, 6, 54), *list_seeds(FIRST_FEDERATION_SEED, 2, 12)])
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     result = simulate(seed)
