@@ -182,6 +182,7 @@ def test_bill_lists_the_package_of_each_shared_library(dist: Path, contents: Pat
     listed = set()
     for name, component in read_components(dist, "deb").items():
         assert run("dpkg-query", "--show", "--showformat=${Version}", name) == component["version"]
+        assert (contents / f"_internal/debian-licenses/{name}.txt").is_file()
         originals = {Path(file).name: Path(file) for file in run("dpkg-query", "--listfiles", name).splitlines()}
         for occurrence in component["evidence"]["occurrences"]:
             listed.add(library := contents / occurrence["location"])
