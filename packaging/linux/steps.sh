@@ -15,6 +15,11 @@ create_user() {
     getent group discovery >/dev/null || groupadd --system discovery
     getent passwd discovery >/dev/null ||
         useradd --system --gid discovery --home-dir /var/lib/discovery --shell /usr/sbin/nologin discovery
+    # A user that existed before needs the group too, to read the configuration outside the unit.
+    case " $(id -nG discovery) " in
+    *" discovery "*) ;;
+    *) gpasswd --add discovery discovery ;;
+    esac
 }
 
 # Only for the first installation, so that an upgrade preserves the administrator's owners and modes. No step removes the data

@@ -418,6 +418,12 @@ def test_package_installs_upgrades_and_removes(
     root.run("test -e /var/lib/discovery/data", "discovery")
 
 
+def test_package_lets_an_existing_user_read_the_configuration(root: DebianRoot, tmp_path: Path) -> None:
+    shutil.copy(build_small_package("debian", "0.0.1", tmp_path), root.path / "discovery.deb")
+    root.run("useradd --gid users discovery; dpkg --install /discovery.deb")
+    assert root.run("id -nG discovery") == "users discovery\n"
+
+
 def test_package_runs_a_server_and_preserves_its_data(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
     shutil.copy(next(dist.glob("*.deb")), root.path / "discovery.deb")
     root.run("dpkg --install /discovery.deb")
