@@ -202,6 +202,11 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-        run: >
-          gh release create "$GITHUB_REF_NAME" --verify-tag --title "${GITHUB_REF_NAME#v}"
-          --notes-file notes/notes.md release/*
+        run: |
+          # A patch of an earlier minor release must not become the latest release.
+          tags=$(gh release list --exclude-drafts --exclude-pre-releases --limit 1000 --json tagName --jq '.[].tagName')
+          highest=$(printf '%s\n' "$tags" "$GITHUB_REF_NAME" | sort --version-sort | tail -n 1)
+          is_latest=false
+          [ "$highest" != "$GITHUB_REF_NAME" ] || is_latest=true
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "${GITHUB_REF_NAME#v}" --latest="$is_latest" \
+            --notes-file notes/notes.md release/*
