@@ -18,6 +18,7 @@ from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node
 from discovery.server.subscriptions import sources, topics
 from discovery.server.subscriptions.publisher import Subscription
 from discovery.server.subscriptions.topics import Format
+from tests.cluster.virtual_time import in_virtual_time
 from tests.server.rig import TIMEOUT, Node, start_cluster
 
 FORMAT = Format(lambda instance, is_removed: msgspec.json.encode((instance, is_removed)), lambda _index, parts, _: list(parts))
@@ -100,6 +101,27 @@ async def test_view_equals_a_direct_read(tmp_path: Path, monkeypatch: pytest.Mon
         assert subscribers[0][0].snapshots == 1
         assert subscribers[2][0].snapshots > 1, "a slow subscriber gets snapshots"
         assert resuming.snapshots < 20
+
+
+@in_virtual_time
+async def test_old_changes_leave_the_history_of_an_idle_topic(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = await cluster.wait_for_reconciliation()
+        request = r.ServiceSpecificRequest(service_name="web")
+        subscribe = server.server.publisher.subscribe
+        async with subscribe(request) as quick, subscribe(request) as slow:
+            quick_view, slow_view, history = View(), View(), quick._topic.history
+            await slow_view.catch_up(slow, server, request)
+            await quick_view.catch_up(quick, server, request)
+            for node in ("first", "second"):
+                await server.register(node, "web")
+                await quick_view.catch_up(quick, server, request)
+                await asyncio.sleep(40)
+            assert len(history) == 1
+            await slow_view.catch_up(slow, server, request)
+            assert (quick_view.snapshots, slow_view.snapshots) == (1, 2)
+            await asyncio.sleep(40)
+            assert not history
 
 
 async def test_change_is_read_and_encoded_once(tmp_path: Path) -> None:

@@ -276,7 +276,7 @@ class Publisher:
             topic = Topic()
             # The task serves all subscribers, so it must not count as the work of the first one.
             self._topics[key] = topic, start_task(self._follow(topic, request, is_local=not key[2]), context=Context())
-            self._monitor = self._monitor or start_task(self._monitor_contact(), context=Context())
+            self._monitor = self._monitor or start_task(self._monitor_topics(), context=Context())
         topic, task = self._topics[key]
         subscription = Subscription(topic, call, self._server.replica.configuration.cluster_id)
         stack.callback(self._remove, key, subscription, task)
@@ -305,16 +305,19 @@ class Publisher:
         finally:
             topic.fail(RequestFailed("the server no longer follows this service, see its log"))
 
-    async def _monitor_contact(self) -> None:
-        """End the subscriptions to the own store if the leader is missing at two checks in a row, unlike in an election."""
+    async def _monitor_topics(self) -> None:
+        """Drop old changes, and end the subscriptions to the own store if the leader is missing at two checks in a row.
+
+        An election is shorter than that.
+        """
         was_cut_off = False
         while True:
             await asyncio.sleep(CONTACT_SECONDS)
             is_cut_off = self._is_cut_off()
-            if was_cut_off and is_cut_off:
-                for (_, _, datacenter, _), (topic, _) in self._topics.items():
-                    if not datacenter:
-                        topic.fail(NoLeader(_CUT_OFF))
+            for (_, _, datacenter, _), (topic, _) in self._topics.items():
+                topic.drop_expired_changes()
+                if was_cut_off and is_cut_off and not datacenter:
+                    topic.fail(NoLeader(_CUT_OFF))
             was_cut_off = is_cut_off
 
 

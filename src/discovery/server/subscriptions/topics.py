@@ -12,12 +12,16 @@ import msgspec
 from discovery.model.errors import DiscoveryError, ViewInvalid
 from discovery.model.records import CheckServiceNode
 from discovery.state.catalog_tables import Key
-from discovery.tasks import OrderedSet, Pauses, in_batches
+from discovery.tasks import OrderedSet, Pauses, in_batches, runtime
 from discovery.wire import go_msgpack
 
 HISTORY_CHANGES = 512
 _HISTORY_INSTANCES: Final = 4096
-"""Limits of the history: the number of changes, and that of the instances in them."""
+_HISTORY_SECONDS: Final = 60.0
+"""Limits of the history: the number of changes, that of the instances in them, and their age.
+
+A subscriber that has lost its server resumes within seconds. Without the age, each topic would grow to megabytes.
+"""
 _MAX_SAMPLES: Final = 64
 """Number of names whose visibility is checked without a pause."""
 _MAX_ENCODINGS: Final = 32
@@ -68,6 +72,7 @@ class Update:
         self.former_digest = former_digest
         self.is_snapshot = former_digest is None
         self.size = len(entries)
+        self.created_at = runtime.monotonic()
         self._entries = entries
         self._messages: dict[tuple[Format, bytes, int], list[bytes]] = {}
         self._encoding = asyncio.Lock()
@@ -172,8 +177,16 @@ class Topic:
             self.history[self.index] = update = Update(index, removed + added, self.digest, former_digest=former_digest)
             self._history_size += update.size
             while len(self.history) > HISTORY_CHANGES or self._history_size > max(_HISTORY_INSTANCES, update.size):
-                self._history_size -= self.history.pop(next(iter(self.history))).size
+                self._drop_oldest_change()
         self.index, self._snapshot = index, None
+
+    def drop_expired_changes(self) -> None:
+        """Remove the changes from the history that are too old."""
+        while self.history and runtime.monotonic() - next(iter(self.history.values())).created_at > _HISTORY_SECONDS:
+            self._drop_oldest_change()
+
+    def _drop_oldest_change(self) -> None:
+        self._history_size -= self.history.pop(next(iter(self.history))).size
 
     def take_snapshot(self) -> Update:
         if self._snapshot is None:
