@@ -83,10 +83,14 @@ def make_leader(cluster: Cluster, server: Agent) -> None:
 def test_comparison_of_an_idle_cluster_writes_nothing(cluster: Cluster) -> None:
     leader, client = cluster.leader(), cluster.clients[0]
     until(lambda: len(client.http("GET", "/v1/health/state/passing")) == 4, "all nodes in the catalog")
-    first, second = client.http("PUT", PATH), client.http("PUT", PATH)
-    assert (
-        first["RaftIndex"] == second["RaftIndex"] == int(leader.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"])
-    )
+
+    def compare_twice_without_a_write() -> list[Any]:
+        results = [client.http("PUT", PATH), client.http("PUT", PATH)]
+        last_index = int(leader.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"])
+        return results if {each["RaftIndex"] for each in results} == {last_index} else []
+
+    # The agents write by themselves from time to time, such as their coordinates.
+    first, second = until(compare_twice_without_a_write, "two comparisons at the last index")
     assert first["HasMajority"]
     assert first["Servers"] == second["Servers"] == client.http("GET", PATH)["Servers"]
     assert len({each["Digest"] for each in first["Servers"]}) == 1
