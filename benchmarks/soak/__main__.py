@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
@@ -54,9 +54,7 @@ class Soak:
         self._heaps: dict[str, list[HeapReport]] = {agent.name: [] for agent in cluster.agents}
         self._runs: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
-        self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {
-            resource: {agent.name: [] for agent in cluster.agents} for resource in RESOURCES
-        }
+        self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {resource: {} for resource in RESOURCES}
 
     def fill_change_feed(self) -> None:
         """Fill the servers' buffer of recent changes, which the activity alone would do only in the second half of an hour."""
@@ -109,6 +107,7 @@ class Soak:
         self._cluster.leader()
 
     def _measure(self, minute: float) -> None:
+        totals: defaultdict[tuple[Resource, str], float] = defaultdict(float)
         for agent in self._cluster.agents:
             if agent.process is None or agent.process.poll() is not None:
                 sys.exit(f"FAILED: {agent.name} has ended. The end of its log:\n{agent.log()[-3000:]}")
@@ -121,18 +120,23 @@ class Soak:
                 DISK: sum(_list_file_sizes(agent.data_dir)) / MIB,
             }
             for resource, value in values.items():
-                self.measurements[resource][agent.name].append((minute, value))
+                # A client agent takes the tasks of its subscriptions with it to another server.
+                totals[resource, "servers" if resource is TASKS and agent in self._cluster.servers else agent.name] += value
+        for (resource, name), value in totals.items():
+            self.measurements[resource].setdefault(name, []).append((minute, value))
         sizes = "  ".join(f"{name} {series[-1][1]:.1f}" for name, series in self.measurements[MEMORY].items())
         print(f"minute {minute:5.1f}, MiB: {sizes}", flush=True)
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the report."""
         yield format_tables(self.measurements)
-        yield "\nobjects that were added in the second half"
+        yield "\nobjects, and entries of collections, that were added in the second half"
         for name, heaps in self._heaps.items():
             middle, last = heaps[(len(heaps) - 1) // 2], heaps[-1]
             added = ", ".join(f"{number} {kind}" for kind, number in (Counter(last.live) - Counter(middle.live)).most_common(3))
             yield f"  {name}: {last.blocks - middle.blocks:+} blocks of all types; {added}"
+            for collection, number in (Counter(last.entries) - Counter(middle.entries)).most_common(10):
+                yield f"    {number:+} in {collection}"
         yield "\nsteps (failed)"
         yield from (f"  {step}: {runs} ({self._failures[step]})" for step, runs in self._runs.items())
 

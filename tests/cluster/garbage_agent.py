@@ -12,8 +12,9 @@ import re
 import signal
 import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable
+from functools import _lru_cache_wrapper
 from pathlib import Path
 from types import FunctionType, GeneratorType
 
@@ -21,6 +22,7 @@ import msgspec
 
 from discovery.__main__ import main
 from discovery.daemon.garbage_collection import CollectionSchedule
+from discovery.model.bounded_map import BoundedMap
 from discovery.telemetry.process_memory import release_free_memory
 
 
@@ -29,6 +31,8 @@ class HeapReport(msgspec.Struct):
 
     garbage: dict[str, int]
     live: dict[str, int]
+    entries: dict[str, int]
+    """Total length of the collections in each attribute of the agent's classes, and in its caches of functions."""
     memory_bytes: int
     """Resident or swapped memory without the pages of files, which the kernel drops and reads again on a busy machine."""
     blocks: int
@@ -36,6 +40,22 @@ class HeapReport(msgspec.Struct):
 
 def count_types(objects: Iterable[object]) -> dict[str, int]:
     return {f"{kind.__module__}.{kind.__qualname__}": count for kind, count in Counter(map(type, objects)).items()}
+
+
+def count_entries(objects: Iterable[object]) -> Counter[str]:
+    entries: Counter[str] = Counter()
+    seen: set[int] = set()
+    for each in objects:
+        kind = type(each)
+        if isinstance(each, _lru_cache_wrapper):
+            entries[f"{each.__module__}.{getattr(each, '__qualname__', '')}"] += each.cache_info().currsize
+        elif str(kind.__module__).startswith("discovery.") and kind is not BoundedMap:
+            for name in (*getattr(kind, "__slots__", ()), *getattr(each, "__dict__", ())):
+                value = getattr(each, name, None)
+                if isinstance(value, dict | list | set | deque | BoundedMap) and id(value) not in seen:
+                    seen.add(id(value))
+                    entries[f"{kind.__module__}.{kind.__qualname__}.{name}"] += len(value)
+    return entries
 
 
 def collect() -> HeapReport:
@@ -47,10 +67,10 @@ def collect() -> HeapReport:
     garbage |= Counter(each.__qualname__ for each in gc.garbage if isinstance(each, FunctionType | GeneratorType))
     gc.garbage.clear()
     gc.collect()
-    live = count_types(gc.get_objects())
+    live, entries = count_types(gc.get_objects()), count_entries(gc.get_objects())
     release_free_memory()
     kibibytes = re.findall(r"(?:RssAnon|VmSwap):\s*(\d+)", Path("/proc/self/status").read_text())
-    return HeapReport(garbage, live, sum(map(int, kibibytes)) << 10, sys.getallocatedblocks())
+    return HeapReport(garbage, live, entries, sum(map(int, kibibytes)) << 10, sys.getallocatedblocks())
 
 
 def report(path: Path) -> None:

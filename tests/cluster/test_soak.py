@@ -38,4 +38,5 @@ def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
     report = (tmp_path / "report.txt").read_text()
     assert all(resource.title in report for resource in RESOURCES)
     assert result.returncode == ("FAILED" in report)
-    assert len(ElementTree.parse(tmp_path / "report.svg").findall(".//{*}polyline")) == 5 * len(RESOURCES)
+    lines = ElementTree.parse(tmp_path / "report.svg").findall(".//{*}polyline")
+    assert len(lines) == 5 * (len(RESOURCES) - 1) + 3, "servers share one for tasks"
