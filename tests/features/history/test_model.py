@@ -359,3 +359,25 @@ def test_version_after_a_removed_row_follows_a_gap() -> None:
         rig.perform(*record(b"1", b"2", b"3"))
         rig.connection.execute("DELETE FROM kv WHERE value = ?", [b"2"])
         assert rig.roll_back(KEYS[0]) is None
+
+
+def test_loss_by_a_move_has_the_versions_that_directly_follow_the_recorded_ones() -> None:
+    """Three groups reply: one has just received keys, one has no part in a move, and one records a move later."""
+    groups = receiver, other, later = StoreHarness(), StoreHarness(), StoreHarness()
+    for group, key in zip(groups, ("c/own", "c/other", "c/later"), strict=True):
+        group.set(key, b"recorded")
+    after = receiver.store.index
+    request = r.KeyChangesRequest(prefixes=["c/"], min_query_index=after, is_part=True, max_index=after + 9)
+    # This version stands for one that was written in the group from which the key has come.
+    receiver.set("c/moved", b"unread")
+    receiver.store.feed.versions.reset(after)
+    receiver.store.feed.add_transfer(after + 1, "c/")
+    for number in range(5):
+        receiver.txn(kv_op("set", "c/own", b"%d" % number), kv_op("set", "c/moved", b"%d" % number))
+        other.set("c/other", b"%d" % number)
+        later.set("elsewhere")
+    later.store.feed.add_transfer(after + 3, "c/")
+    reply = r.merge_key_changes(request, [source.ChangeSource(Mock(store=each.store))._read_versions(request) for each in groups])
+    assert (reply.index, reply.loss) == (after + 3, "keys_moved")
+    versions = {key: [row.value for row in reply.rows if row.key == key] for key in ("c/own", "c/other", "c/moved")}
+    assert versions == {"c/own": [b"0", b"1"], "c/other": [b"0", b"1", b"2"], "c/moved": []}

@@ -50,6 +50,13 @@ def paused(agent: Agent) -> Iterator[None]:
         agent.signal(signal.SIGCONT)
 
 
+def split(cluster: RangeCluster) -> None:
+    """Begin a split between the keys, and wait until both ranges are healthy. The keys may still be moving then."""
+    cluster.servers[0].http("PUT", "/v1/operator/range/split/config/ranged/m/")
+    until(lambda: len(cluster.list_ranges()["Ranges"]) == 2, "the split", SETTLE_SECONDS)
+    cluster.wait_until_healthy("config/ranged/")
+
+
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
     with run_ranges(RangeCluster(tmp_path, 3, clients=1, flags=[HISTORY])) as created:
@@ -61,12 +68,7 @@ def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
 def test_paused_recorder_gets_each_version_through_moves_and_a_change_of_leader(cluster: RangeCluster) -> None:
     client, writers = cluster.clients[0], Writers(cluster)
 
-    def split() -> None:
-        cluster.servers[0].http("PUT", "/v1/operator/range/split/config/ranged/m/")
-        until(lambda: len(cluster.list_ranges()["Ranges"]) == 2, "the split", SETTLE_SECONDS)
-        cluster.wait_until_healthy("config/ranged/")
-
-    for move in (partial(cluster.create, "config/ranged/", Depth=1), split):
+    for move in (partial(cluster.create, "config/ranged/", Depth=1), partial(split, cluster)):
         with paused(client):
             writers.write()
             move()
@@ -79,3 +81,22 @@ def test_paused_recorder_gets_each_version_through_moves_and_a_change_of_leader(
     writers.wait_until_recorded()
     assert select(client, "key FROM kv WHERE previous_index IS NULL") == []
     assert select(client, "DISTINCT reason FROM gaps WHERE tables = 'kv' AND reason != 'keys_moved'") == []
+
+
+def test_keys_that_stay_keep_their_versions_at_the_indexes_of_a_split(tmp_path: Path) -> None:
+    """Only the paused agent records, so the next write in the old range has the index at which the new one began."""
+    cluster = RangeCluster(tmp_path, 3, clients=1)
+    client, writers = cluster.clients[0], Writers(cluster)
+    client.flags = (*client.flags, HISTORY)
+    with run_ranges(cluster):
+        cluster.create("config/ranged/", Depth=1)
+        writers.write(1)
+        wait_for(client, "count(*) FROM kv", [(len(KEYS),)])
+        writers.write(1)
+        wait_for(client, "count(*) FROM kv", [(2 * len(KEYS),)])
+        with paused(client):
+            split(cluster)
+            until(lambda: {each["State"] for each in cluster.list_ranges()["Ranges"]} == {"healthy"}, "the end of the move")
+            writers.write()
+        wait_for(client, "count(*) FROM kv", [(writers.count * len(KEYS),)])
+        assert select(client, "key FROM kv WHERE previous_index IS NULL AND CAST(value AS TEXT) != '0'") == []

@@ -196,6 +196,7 @@ class KeyChanges(ChangesReply, frozen=True, kw_only=True):
 
     `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
     `last_move` is the index of the last move of keys after that of the request, or 0.
+    A loss by a move may come with rows. They continue the versions of their keys, but may end before `index`.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -247,11 +248,12 @@ def get_page_start(request: KeyValuesRequest) -> str | None:
 
 def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
     """Return the changes of several Raft groups, up to the index that all have reached."""
-    if losses := [reply for reply in replies if reply.loss]:
-        # The groups record one move at different indexes.
-        index = max(reply.index if reply.loss else reply.last_move for reply in replies)
-        return KeyChanges(index=min(request.max_index, index), loss=losses[0].loss)
-    index = min(request.max_index, *(reply.index for reply in replies))
     rows = merge(*(reply.rows for reply in replies), key=lambda row: row.time)
+    if losses := [reply.loss for reply in replies if reply.loss]:
+        # The groups record one move at different indexes. Keys that have not moved may have versions at these indexes too.
+        index = min(request.max_index, max(reply.index if reply.loss else reply.last_move for reply in replies))
+        is_move = set(losses) == {Reason.KEYS_MOVED.value}
+        return KeyChanges(index=index, loss=losses[0], rows=[row for row in rows if is_move and row.state_index <= index])
+    index = min(request.max_index, *(reply.index for reply in replies))
     has_more = any(reply.has_more for reply in replies)
     return KeyChanges(index=index, has_more=has_more, rows=[row for row in rows if row.state_index <= index])

@@ -183,19 +183,29 @@ class ChangeSource:
             marks = takewhile(lambda mark: _parse_time(mark[1]) >= second, reversed(feed.list_key_times()))
             return r.KeyChanges(index=min((index - 1 for index, _ in marks), default=store.index), loss=r.Reason.AGENT_DOWN.value)
         transfers = feed.versions.list_transfers_after(after, prefixes)
+        loss = self._find_loss(after, is_complete=feed.versions.is_complete_after(after, prefixes))
+        versions = feed.versions.iterate_after(after, prefixes)
         if (request.is_part and not after) or after + 1 in transfers:
-            return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value)
-        if loss := self._find_loss(after, is_complete=feed.versions.is_complete_after(after, prefixes)):
+            rows: list[r.KeyRow] = []
+            if request.max_index and after and not loss:
+                # Another group may have recorded the move at a later index, and the recorder then continues there.
+                rows, _ = self._read_page(_select_continued(versions, after), min(transfers[1:], default=store.index + 1))
+            return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value, rows=rows)
+        if loss:
             return r.KeyChanges(index=store.index, loss=loss)
-        rows, size, end = list[r.KeyRow](), 0, min(transfers, default=store.index + 1)
-        for index, changes in groupby(feed.versions.iterate_after(after, prefixes), lambda change: change.index):
+        rows, end = self._read_page(versions, min(transfers, default=store.index + 1))
+        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
+
+    def _read_page(self, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
+        """Return rows for the versions before the index `end`, and the index before which the page has ended."""
+        rows, size = list[r.KeyRow](), 0
+        for index, changes in groupby(versions, lambda change: change.index):
             if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
-                end = min(end, index)
-                break
-            for row in _describe_versions(changes, _parse_time(feed.find_key_time(index))):
+                return rows, min(end, index)
+            for row in _describe_versions(changes, _parse_time(self._store.feed.find_key_time(index))):
                 rows.append(row)
                 size += len(row.key) + len(row.value or b"")
-        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
+        return rows, end
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
@@ -322,6 +332,12 @@ def _describe_registration(node: str, row: Node | NodeService, action: str, inde
     return r.CatalogRow(
         time=changed_at, state_index=index, action=action, kind=kind, node=node, service=service, service_id=service_id
     )
+
+
+def _select_continued(versions: Iterable[KeyChange], index: int) -> Iterator[KeyChange]:
+    """Leave out the keys that have had a version after `index` before these, for example in another Raft group."""
+    is_continued: dict[str, bool] = {}
+    return (each for each in versions if is_continued.setdefault(each.key, each.old is None or each.old.modify_index <= index))
 
 
 def _describe_versions(changes: Iterable[KeyChange], changed_at: int) -> Iterator[r.KeyRow]:
