@@ -8,6 +8,7 @@ from xdist.scheduler import LoadFileScheduling
 
 _BROWSER_TESTS: Final = "tests/features/ui/"
 _FLEET_TESTS: Final = "tests/health_model/test_fleets.py"
+_BIT_TESTS: Final = "tests/storage/test_salvage.py::test_no_bit_of_the_page_structure"
 _RELEASE_TESTS: Final = "tests/release/"
 _FIRST: Final = (
     _RELEASE_TESTS,
@@ -22,6 +23,7 @@ _FIRST: Final = (
     "tests/programs/",
     "tests/features/ranges/",
     "tests/simulation/",
+    _BIT_TESTS,
 )
 """Paths with the longest files. If they started late, the other processes would have no work at the end."""
 
@@ -29,7 +31,7 @@ _FIRST: Final = (
 class _Scheduling(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
         # Each of these takes up to minutes, and they share nothing.
-        if nodeid.startswith(_FLEET_TESTS):
+        if nodeid.startswith((_FLEET_TESTS, _BIT_TESTS)):
             return nodeid
         # These share one build and one Kubernetes.
         if nodeid.startswith(_RELEASE_TESTS):
