@@ -4,13 +4,14 @@ import random
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from discovery.features.history.records import SECOND
-from discovery.features.sql.engine import Database
+from discovery.features.sql.engine import Connection, Database
 from discovery.features.sql.errors import SqlError
+from discovery.features.sql.errors import State as SqlState
 from discovery.features.sql.tables import TABLES, failures
 from discovery.features.sql.tables.history import CREATE_FOLD, NEVER
 from tests.features.history.reading.test_reader import ALL_NODES, identify
@@ -220,6 +221,37 @@ def test_rows_of_two_recorders_are_not_combined(cluster: RecordedCluster, monkey
         Tables(cluster).query(PERIODS)
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+def test_unfinished_table_is_never_read(cluster: RecordedCluster, is_first: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another connection reads before each slice, and the third slice fails."""
+    script, tables = Script(cluster, 3, sets_clock_back=False), Tables(cluster)
+    for count in range(150):
+        script.step()
+        if count == 50 and not is_first:
+            tables.query(PERIODS)
+    cluster.record()
+    execute, reader, slices = Connection.execute, tables._instance.database.connect(), list[object]()
+
+    def intercept(connection: Connection, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
+        if sql == failures._ADD_PERIODS:
+            with pytest.raises(SqlError, match="being rebuilt"):
+                run(reader, PERIODS)
+            slices.append(parameters)
+            if len(slices) == 3:
+                raise SqlError(SqlState.OUT_OF_MEMORY, "out of memory")
+        return execute(connection, sql, parameters)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(failures, "_SLICE_ROWS", 10)
+        patch.setattr(Connection, "execute", intercept)
+        with pytest.raises(SqlError, match="out of memory"):
+            tables.query(PERIODS)
+    with pytest.raises(SqlError, match="being rebuilt"):
+        run(reader, PERIODS)
+    expected = script.list_periods(lambda _node, _service: True, START)
+    assert sorted(tables.query(PERIODS), key=repr) == sorted(expected, key=repr)
+
+
 ALL_CHANGES = """SELECT subject FROM (
     SELECT sequence, value AS subject FROM kv_history UNION ALL SELECT sequence, check_id FROM check_history
     UNION ALL SELECT sequence, service_id FROM catalog_history WHERE kind = 'service') AS changes ORDER BY sequence, subject"""
@@ -275,7 +307,7 @@ def test_million_transitions_fit_into_the_default_memory(nodes: int, instances: 
     add_checks = f"""INSERT INTO check_history BY NAME SELECT {common}, 'modified' AS action, {owner} AS service_id,
         'check-with-a-long-name' AS check_id, if(i // {nodes} % 2 = 0, 'critical', 'passing') AS status,
         repeat('output ', 10) AS output FROM range($1, $2) a(i)"""
-    copy = Mock(agent="", start="1970-01-01T00:00:00Z", refresh=lambda _client: None)
+    copy = MagicMock(agent="", start="1970-01-01T00:00:00Z", refresh=lambda _client: None)
     gap = {"StartTime": "1970-01-01T00:00:00Z", "EndTime": "1970-01-01T00:00:01Z", "Tables": ["checks"]}
     client = Mock(get=lambda *_: Mock(json=lambda: {"Rows": [gap], "More": False, "Reset": False}))
     table = failures.FailureTable(database.connect(), copy, copy)

@@ -22,6 +22,7 @@ _BY_TEXT: Final = {
     "calls cannot be nested": (State.GROUPING_ERROR, "aggregate and window function calls cannot be nested"),
     "malformed json": (State.INVALID_TEXT_REPRESENTATION, "invalid input syntax for type json"),
     "expression depth": (State.STATEMENT_TOO_COMPLEX, "the statement is nested too deeply"),
+    "name failure_history does not exist": (State.SERIALIZATION_FAILURE, "failure_history is being rebuilt; try again"),
     "out of range": _RANGE,
     "failed to allocate": _MEMORY,
     "bad_alloc": _MEMORY,

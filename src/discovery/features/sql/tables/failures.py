@@ -5,7 +5,7 @@ begins with the last earlier row of each check and instance, and continues the p
 """
 
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import pairwise
 from typing import Final
 
@@ -139,7 +139,7 @@ class FailureTable:
         self._removed_rows = 0
         self._gaps: list[tuple[str, str]] = []
         self._first_new = 0
-        """Lowest sequence of the rows that have not been applied. 0: the copies were replaced."""
+        """Lowest sequence of the rows that have not been applied. 0: the table must be built again."""
         self.clear()
         self._set_bounds(None)
         connection.create_table(FAILURE_TABLE, TABLES[FAILURE_TABLE].columns)
@@ -155,10 +155,10 @@ class FailureTable:
             except RequestError:
                 if not ages:
                     raise
-            self._first_new = min(self._first_new, *(copy.pop_first_new() for copy in self._copies))
-            with self._connection.transaction():
+            # All slices must read the same rows.
+            with self._copies[0].lock, self._copies[1].lock:
+                self._first_new = min(self._first_new, *(copy.pop_first_new() for copy in self._copies))
                 self._apply_new_rows()
-                self._set_bounds(max(copy.start for copy in self._copies))
             self._first_new = NEVER
             if self._removed_rows > _MIN_REMOVED_ROWS:
                 self._removed_rows = 0
@@ -183,17 +183,28 @@ class FailureTable:
         raise RequestError("checks and registrations came from the histories of different servers; try again")
 
     def _apply_new_rows(self) -> None:
-        execute, after = self._connection.execute, self._first_new - 1
-        if self._first_new == NEVER:
-            return
-        if self._first_new == 0:
-            execute(_CREATE_TABLES)
-        for bounds in pairwise([after, *(end for (end,) in execute(_FIND_SLICE_ENDS, [after, _SLICE_ROWS]))]):
-            execute(_FIND_OPEN, bounds)
-            self._removed_rows += execute(f"DELETE FROM _failures WHERE {_IS_AFFECTED}", bounds)[0][0]
-            execute(_FIND_REGISTRATIONS, bounds)
-            execute(_ADD_OWNERS)
-            execute(_ADD_PERIODS, bounds)
+        """Apply one slice in a transaction. For several, remove the view until the end, so that no statement reads a part.
+
+        One transaction for several slices would keep all replaced temporary tables, and copy the periods when it commits.
+        """
+        execute, after, is_replaced = self._connection.execute, self._first_new - 1, self._first_new == 0
+        ends = [] if self._first_new == NEVER else [end for (end,) in execute(_FIND_SLICE_ENDS, [after, _SLICE_ROWS])]
+        if is_large := len(ends) > 1:
+            # After an error, the next call starts from the beginning.
+            self._first_new = 0
+            execute(f"DROP VIEW IF EXISTS {FAILURE_TABLE}")
+        with nullcontext() if is_large else self._connection.transaction():
+            if is_replaced:
+                execute(_CREATE_TABLES)
+            for bounds in pairwise([after, *ends]):
+                execute(_FIND_OPEN, bounds)
+                self._removed_rows += execute(f"DELETE FROM _failures WHERE {_IS_AFFECTED}", bounds)[0][0]
+                execute(_FIND_REGISTRATIONS, bounds)
+                execute(_ADD_OWNERS)
+                execute(_ADD_PERIODS, bounds)
+            self._set_bounds(max(copy.start for copy in self._copies))
+            if self._first_new == 0:
+                execute(f"CREATE VIEW IF NOT EXISTS {FAILURE_TABLE} AS {_VIEW}")
 
     def _set_bounds(self, start: str | None) -> None:
         """Store the gaps and the start of the history, and remove the periods before it."""

@@ -54,7 +54,8 @@ class HistoryCopy:
         self._name = name
         self._table = TABLES[name]
         self._source = HISTORY_TABLES[name]
-        self._lock = threading.Lock()
+        self.lock = threading.RLock()
+        """Lock that keeps other threads from changing the rows."""
         self._cursor = ""
         self.agent = self.start = ""
         """Agent whose history was read last, and the time from which that has all rows."""
@@ -70,7 +71,7 @@ class HistoryCopy:
 
         Raises `RequestError` if there are no earlier rows to show, and `SqlError`.
         """
-        with self._lock:
+        with self.lock:
             while True:
                 if self._invalid.is_set():
                     self._invalid.clear()
@@ -88,7 +89,7 @@ class HistoryCopy:
 
     def pop_first_new(self) -> int:
         """Return the lowest sequence that was added since the last call: 0 if the table was replaced, or else `NEVER`."""
-        with self._lock:
+        with self.lock:
             first, self._first_new = self._first_new, NEVER
             return first
 
@@ -97,7 +98,7 @@ class HistoryCopy:
         self._invalid.set()
 
     def clear(self) -> None:
-        with self._lock:
+        with self.lock:
             self._cursor, self._first_new = "", 0
             self._connection.create_table(self._name, self._table.columns)
 
