@@ -119,6 +119,8 @@ def test_server_continues_beside_a_paused_process(cluster: RangeCluster) -> None
     try:
         assert server.put("main", b"1")
         until(lambda: find_other_leader(cluster, server), "another leader")
+        # The next request may still go to the paused process. The server repeats a read, but the outcome of a write is unknown.
+        assert server.http("GET", f"/v1/kv/{PREFIX}key")
         assert server.put(PREFIX + "key", b"after")
     finally:
         process.resume()
