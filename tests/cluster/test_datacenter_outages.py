@@ -169,6 +169,7 @@ def test_failover_passes_a_silent_datacenter_after_one_wait(start: Start) -> Non
 def test_failover_passes_a_datacenter_without_leader_after_one_wait(start: Start) -> None:
     (local,), second, (third,) = start(), start(2), start()
     execute = prepare_query(local, second[0], third)
+    until(lambda: all(server.http("GET", "/v1/catalog/service/web?stale") for server in second), "the follower to apply it")
     current_links().cut(*second)
     until(lambda: not any(server.leader() for server in second), "the loss of the leader")
     assert execute() == "dc3"
