@@ -22,7 +22,7 @@ Recommends: ca-certificates
 %include %{_topdir}/description
 
 %install
-cp -a --link %{_topdir}/root/. %{buildroot}
+cp -a --link %{_topdir}/files/. %{buildroot}
 
 # The folders for configuration and data are not listed, because each upgrade would reset their owners and modes.
 %files
