@@ -68,6 +68,7 @@ def describe_distribution(distribution: metadata.Distribution) -> Iterator[Compo
                 if "purl" in part and part.get("scope") != "excluded":
                     yield describe(PackageURL.from_string(part["purl"].partition("?")[0]), inside)
     if distribution.name.lower() == "uvloop":
+        # The type stubs of uvloop lack this function. It returns major, minor and patch, one in each byte.
         numbers = uvloop.loop.libuv_get_version().to_bytes(3)  # type: ignore[attr-defined]
         yield describe_generic("libuv", ".".join(map(str, numbers)), inside)
     if distribution.name.lower() == "pyyaml":
