@@ -2,7 +2,7 @@
 
 Measures memory after a full garbage collection, descriptors, tasks and disk use of each agent. Fails if one of them keeps growing
 in the second half of the run, if an agent ends, or if a kind of activity fails too often. No agent is restarted. Buffers with a
-fixed size fill during the first 20 minutes, so a run of less than 40 minutes may fail without a leak.
+fixed size fill during a warm-up and the first 20 minutes, so a run of less than 40 minutes may fail without a leak.
 """
 
 import argparse
@@ -34,6 +34,8 @@ ROUND_SECONDS: Final = 1.0
 RARE_ROUNDS: Final = 3
 """Rounds for each rare step. It has no divisor in common with the number of agents, so that each gets every step."""
 FEED_BATCH: Final = 256
+WARM_UP_ROUNDS: Final = 1024
+"""Rounds at each agent before a run of an hour or more. Caches and metrics keep about this many names or tokens."""
 SAMPLES: Final = 60
 MIN_SAMPLE_SECONDS: Final = 2.0
 SAMPLES_PER_LEADER: Final = 4
@@ -56,14 +58,22 @@ class Soak:
         self._failures: Counter[str] = Counter()
         self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {resource: {} for resource in RESOURCES}
 
-    def fill_change_feed(self) -> None:
-        """Fill the servers' buffer of recent changes, which the activity alone would do only in the second half of an hour."""
-        server = self._cluster.servers[0]
+    def warm_up(self, rounds: int) -> None:
+        """Fill the buffers with a fixed size that the paced activity would still be filling in the second half of an hour."""
+        activity, server = self._activity, self._cluster.servers[0]
         # Each instance and its check are added and removed: four changes.
         for start in range(0, change_feed.CAPACITY // 4, FEED_BATCH):
             rows = [registration("temporary", number, "temporary") for number in range(start, start + FEED_BATCH)]
-            self._activity.call(server, "PUT", "/v1/catalog/register/bulk", rows)
-            self._activity.call(server, "PUT", "/v1/catalog/deregister", {"Node": "temporary"})
+            activity.call(server, "PUT", "/v1/catalog/register/bulk", rows)
+            activity.call(server, "PUT", "/v1/catalog/deregister", {"Node": "temporary"})
+        reads = 2 * (activity.read_catalog, activity.query_dns)
+        writes = (activity.use_keys, activity.use_token, activity.register_service)
+        for agent in rounds * self._cluster.agents:
+            for step in (*reads, *writes) if agent in self._cluster.servers else reads:
+                self._attempt(step, agent)
+        # The many runs of the warm-up must not hide failures of the later ones.
+        self._runs.clear()
+        self._failures.clear()
 
     def run(self, minutes: float) -> None:
         agents, started = self._cluster.agents, time.monotonic()
@@ -175,7 +185,7 @@ def main() -> int:
             agent.log_file.write_text("")
         with running(cluster), contextlib.closing(Activity(cluster)) as activity:
             soak = Soak(cluster, activity)
-            soak.fill_change_feed()
+            soak.warm_up(int(WARM_UP_ROUNDS * min(1, options.minutes / 60)))
             soak.run(options.minutes)
     verdict = [f"FAILED: {problem}" for problem in soak.list_problems()]
     report = "\n".join([*soak.describe(), "", *(verdict or ["PASSED: nothing keeps growing"])])
