@@ -13,7 +13,7 @@ checks of their own, and one in a hundred queries the list of all services. Prin
   re-armed    milliseconds until the server has accepted the next query of all of them
   delayed     longest duration of another request during the change, milliseconds
   CPU         processor time of the server for one change, its responses and the next queries, milliseconds
-  reads       reads of the server's store for one change and the next queries
+  reads       reads of the server's store for one change, the next queries and the other requests meanwhile
   memory      memory of the server for each watcher, KiB, and what remains after all have disconnected
 """
 
@@ -378,10 +378,12 @@ def measure_server(server: Server, net: str, size: int, changes: int) -> dict[st
     woken, writes_cpu = pool.responses() - before, server.cpu() - cpu
     with other_client(server.address) as other:
         pool.read_for(0.5)
-        other.longest()
         spent, times, delayed, reads_per_change = [], [], [], []
         for number in range(changes):
-            cpu, reads = server.cpu(), server.reads()
+            # The export of the metrics costs more than the change, so it comes before the other measurements begin.
+            reads = server.reads()
+            other.longest()
+            cpu = server.cpu()
             times.append(change_service(server, pool, number))
             delayed.append(other.longest() * 1e3)
             pool.read_for(0.2)
