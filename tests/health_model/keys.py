@@ -26,6 +26,7 @@ class LockOperation:
     session: str | None
     called: int
     returned: float = math.inf
+    is_ranged: bool = False
 
     @property
     def known(self) -> bool:
@@ -38,7 +39,9 @@ class LockOperation:
             case "acquire":
                 return holder in (None, self.session) and self.session not in destroyed, (self.session, destroyed)
             case "release":
-                return holder == self.session, (None, destroyed)
+                # A range frees a lock shortly after the end of its session (docs/ranges.md), so the holder may be faster.
+                is_late = self.is_ranged and holder is None and self.session in destroyed
+                return holder == self.session or is_late, (None, destroyed)
             case "destroy":
                 return True, (None if holder == self.session else holder, destroyed | {self.session})
             case "restore":
@@ -169,7 +172,7 @@ class Keys(Part):
         machine, key, session = self.fleet.pick(rng), rng.choice(list(self._locks)), rng.choice(self._sessions[-3:])
 
         async def use() -> None:
-            used = LockOperation(kind, session, self.fleet.tick())
+            used = LockOperation(kind, session, self.fleet.tick(), is_ranged=not key.startswith(self.fleet.prefixes[0]))
             histories = [history for name, history in self._locks.items() if name == key or kind == "destroy"]
             for history in histories:
                 history.append(used)
