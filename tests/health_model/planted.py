@@ -97,6 +97,25 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
 }
 """The same for bugs that need several datacenters."""
+LIKELY_SEEDS: Final = {
+    "lost-log-votes": 31,
+    "lost-log-never-returns": 46,
+    "range-trusts-stuck-server": 74,
+    "filter-matches-missing-key": 20,
+    "registration-ends-maintenance": 53,
+    "new-tags-reverted": 19,
+    "bad-disk-keeps-leading": 59,
+    "slow-disk-keeps-leading": 33,
+    "former-server-stays": 80,
+    "history-skips-versions": 49,
+    "follower-reports-unhealthy": 0,
+    "cache-shared-between-datacenters": 1_000_055,
+    "promoted-secondary-bootstraps": 1_000_018,
+    "restore-not-replicated": 1_000_022,
+    "replication-stops": 1_000_059,
+    "empty-primary-copied": 1_000_039,
+}
+"""Seed that has last found each bug. The test tries it first, because a search of the others can take half an hour."""
 
 
 @contextlib.contextmanager

@@ -1,9 +1,11 @@
 """Generated histories of whole fleets. `scripts/simulate` runs more seeds, and reduces failures."""
 
+import warnings
+
 import pytest
 
 from .history import FIRST_FEDERATION_SEED, MIN_FAULTS, MIN_OPERATIONS, count_faults, simulate
-from .planted import BUGS, FEDERATION_BUGS, plant
+from .planted import BUGS, FEDERATION_BUGS, LIKELY_SEEDS, plant
 
 
 def list_seeds(first: int, short: int, long: int) -> list[object]:
@@ -24,8 +26,11 @@ def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
 @pytest.mark.parametrize("bug", BUGS | FEDERATION_BUGS)
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
     first = 0 if bug in BUGS else FIRST_FEDERATION_SEED
+    seeds = sorted(range(first, first + 100), key=lambda seed: seed != LIKELY_SEEDS.get(bug))
     with plant(bug):
-        failed = next((result for result in map(simulate, range(first, first + 100)) if result.failure), None)
+        failed = next((result for result in map(simulate, seeds) if result.failure), None)
     assert failed, "100 seeds do not find it"
+    if failed.seed != seeds[0]:
+        warnings.warn(f"Seed {failed.seed} finds {bug}. Record it in LIKELY_SEEDS.", stacklevel=1)
     without_bug = simulate(failed.seed, failed.steps)
     assert not without_bug.failure, without_bug.describe()
