@@ -22,9 +22,11 @@ _RECORDS: dict[type, list[object]] = {
     AgentService: [AgentService()],
 }
 _OPERATORS = {
-    "Equal": "== {}", "Not Equal": "!= {}", "In": "contains {}", "Not In": "not contains {}", "Matches": "matches {}",
-    "Not Matches": "not matches {}", "Is Empty": "is empty", "Is Not Empty": "is not empty",
+    "Equal": "{0} == {1}", "Not Equal": "{0} != {1}", "In": "{1} in {0}", "Not In": "{1} not in {0}",
+    "Matches": "{0} matches {1}", "Not Matches": "{0} not matches {1}", "Is Empty": "{0} is empty",
+    "Is Not Empty": "{0} is not empty",
 }  # fmt: skip
+"""Forms for a selector and a value. `contains` is not among them, because a selector with the name `not` cannot precede it."""
 
 # The first call creates the parser, which must not count as the time of an input.
 parse_filter("a == b")
@@ -53,7 +55,7 @@ def _check(data: bytes) -> None:
 def _format(expression: Expression) -> str:
     if isinstance(expression, Comparison):
         selector = expression.selector[0] + "".join(f"[{_quote(name)}]" for name in expression.selector[1:])
-        return f"{selector} {_OPERATORS[expression.operator].format(_quote(expression.value))}"
+        return _OPERATORS[expression.operator].format(selector, _quote(expression.value))
     if isinstance(expression, Not):
         return f"not ({_format(expression.part)})"
     return (" and " if isinstance(expression, And) else " or ").join(f"({_format(part)})" for part in expression.parts)

@@ -1,5 +1,6 @@
 """Filter expressions: grammar, evaluation by field type, and errors."""
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery.model.agent import AgentService
 from discovery.model.filters.evaluation import compile_filter
-from discovery.model.filters.syntax import FilterError
+from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.records import (
     CheckServiceNode,
     HealthCheck,
@@ -296,3 +297,14 @@ def test_missing_text_satisfies_only_negative_operators(record: object, selector
 def test_list_in_missing_part_is_empty() -> None:
     assert compile_filter("Proxy.Upstreams is empty", AgentService)(AgentService()) is True
     assert compile_filter("Proxy.Upstreams is not empty", AgentService)(AgentService()) is False
+
+
+@pytest.mark.parametrize(
+    "text", ["a == b or c is not empty and d not in e", "a contains b or not c matches d", "a is empty and b not matches c"]
+)
+def test_keyword_is_a_whole_word(text: str) -> None:
+    """Otherwise `a == b order == 1` would mean `a == b or der == 1`."""
+    for space in re.finditer(r"(?<=\w\w) ", text):
+        with suppress(FilterError):
+            assert parse_filter(text[: space.start()] + text[space.end() :]) != parse_filter(text), space
+    assert parse_filter(text)

@@ -109,6 +109,12 @@ def parse_filter(text: str) -> Expression:
 def get_parser() -> "Lark":
     """Return the parser. It is created on first use, because importing lark takes longer than most agents need to start."""
     from lark import Lark, Transformer
+    from lark.lexer import PatternRE, TerminalDef
+
+    def require_whole_word(terminal: TerminalDef) -> None:
+        """Keep a keyword from matching the start of a longer word. As a whole word, it has priority over a name."""
+        if terminal.pattern.value.isalpha():
+            terminal.pattern, terminal.priority = PatternRE(terminal.pattern.value + "(?![A-Za-z0-9_/])"), 1
 
     class ExpressionBuilder(Transformer[Any, Expression]):
         """Builds the `Expression` during parsing. Each method handles the grammar rule of the same name."""
@@ -159,7 +165,13 @@ def get_parser() -> "Lark":
             return Comparison(parts[1], "Not In", _value_text(parts[0]))
 
     return Lark(
-        _GRAMMAR, start="expression", parser="lalr", lexer="contextual", transformer=ExpressionBuilder(), maybe_placeholders=False
+        _GRAMMAR,
+        start="expression",
+        parser="lalr",
+        lexer="contextual",
+        edit_terminals=require_whole_word,
+        transformer=ExpressionBuilder(),
+        maybe_placeholders=False,
     )
 
 
