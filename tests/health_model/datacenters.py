@@ -213,6 +213,8 @@ class Datacenters(Operators):
         if not self._saved:
             return False
         fleet, (name, archive, origin) = self.fleet, rng.choice(self._saved)
+        # A watcher can see the old rights before the response arrives.
+        self.rollbacks += 1
         response = fleet.request(fleet.pick_in(rng, name), "PUT", "/v1/snapshot", archive)
         fleet.note(f"restore of {name}: {response}")
         assert response.status == 200 or not fleet.is_sound(name), f"restore of {name}: {response}"
@@ -220,7 +222,6 @@ class Datacenters(Operators):
             return False
         fleet.disturb(name)
         fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
-        self.rollbacks += 1
         self._set_origins(name, {origin} if response.status == 200 else self._origins[name] | {origin})
         if response.status != 200:
             # It may still take effect, and undo what later steps do.
