@@ -279,3 +279,16 @@ def test_public_functions_of_the_core_say_what_they_raise() -> None:
         and not any(ast.unparse(decorator).startswith("documented(") for decorator in function.decorator_list)
         and any(isinstance(node, ast.Raise) and node.exc is not None for node in ast.walk(function))
     ] == []
+
+
+def test_no_pattern_repeats_a_group_possessively() -> None:
+    """Before Python 3.11.5, such a pattern can keep what a failed repetition has read (gh-106052). Debian 12 has 3.11.2.
+
+    An atomic group around the repetition has the same meaning, and works with every release.
+    """
+    assert [
+        f"{module}:{node.lineno}"
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Constant) and re.search(r"(?<![\\(])\)(?:[*+?]|\{[\d,]+\})\+", str(node.value))
+    ] == []

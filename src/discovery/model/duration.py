@@ -16,7 +16,7 @@ _UNITS_WITH_DAYS: Final = {**_UNITS, "d": 24 * _UNITS["h"]}
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 _MIN: Final = -(2**63)
 _MAX: Final = 2**63 - 1
-_DURATION: Final = re.compile(r"(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)++", re.ASCII)
+_DURATION: Final = re.compile(r"(?>(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)+)", re.ASCII)
 """Sequence of numbers with units. The possessive quantifiers are necessary, because clients send such texts: with others, the
 time for an invalid text doubles with each digit."""
 _MAX_DIGITS: Final = 19

@@ -25,9 +25,9 @@ _MATCH: Final = re.compile(r"match\((\d+)\)")
 _VARIABLE_NAMES: Final = frozenset({"name.full", "name.prefix", "name.suffix", "agent.segment"})
 
 _CONSUL_VARIABLE: Final = "|".join([*map(re.escape, sorted(_VARIABLE_NAMES)), r"match\((?:0|[1-9][0-9]{0,8})\)"])
-_CONSUL_TEXT: Final = re.compile(rf"(?:[^$]|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*+")
+_CONSUL_TEXT: Final = re.compile(rf"(?>(?:[^$]++|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*)")
 """Consul reads each `$$` as one character, and numbers with a leading zero as octal."""
-_CONSUL_PATTERN: Final = re.compile(r"(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*+", re.ASCII | re.DOTALL)
+_CONSUL_PATTERN: Final = re.compile(r"(?>(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*)", re.ASCII | re.DOTALL)
 """Go lacks `\\C` and group names outside of ASCII. `(?<name>` and the names of scripts depend on its release."""
 
 
