@@ -88,7 +88,7 @@ def _parse(text: str) -> Interval:
         months += int(whole_months)
         days += int(whole_days)
         microseconds += round(amount * unit.microseconds + day_fraction * 24 * _HOUR)
-    if max(abs(months), abs(days)) >= 2**31 or abs(microseconds) >= 2**63:
+    if not all(-limit <= part < limit for part, limit in ((months, 2**31), (days, 2**31), (microseconds, 2**63))):
         raise OverflowError
     return Interval(months, days, microseconds)
 
