@@ -26,11 +26,14 @@ from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, 
 _FLAGS = (
     *sample_data.FLAGS,
     etcd_flag(),
+    f"-encrypt={base64.b64encode(b'key of recording').decode()}",
+    "-hcl=acl { enable_token_persistence = true }",
     # A recording must not expire.
     '-hcl=history { retention = "876000h" kv_prefixes = ["in-"] }',
 )
 _RECORDED_FLAGS = "flags.json"
 """File with the flags of a recording. Later ones may have keys that its release refuses."""
+_RECOVERY_TOKEN = "0d5b7c1e-3a92-4f68-b4d7-91c2e6a8f035"
 _ETCD = "etcd "
 """Start of the name of a response of etcd's API. The path and the JSON body of the request follow."""
 _ETCD_ROOT = {"name": "root", "password": "secret"}
@@ -182,14 +185,21 @@ def _write_entries(server: Agent, name: str) -> Sequence[str]:
 
 
 def _write_local_state(server: Agent, name: str) -> Sequence[str]:
-    """Make the agent write the files of services and checks, which are outside of Raft."""
+    """Make the agent write the files of services, checks and tokens, which are outside of Raft."""
     service = f"{name}-meshed"
     definition = {"Name": service, "Port": 82, "Tags": ["a"], "EnableTagOverride": True, "Connect": {"SidecarService": {}}}
     server.http("PUT", "/v1/agent/service/register", definition | {"Check": {"TTL": "876000h"}})
     server.http("PUT", f"/v1/agent/check/warn/service:{service}?note=stored")
     server.http("PUT", f"/v1/agent/service/maintenance/{service}?enable=true&reason=stored")
-    server.http("PUT", "/v1/agent/token/agent", {"Token": sample_data.TOKEN})
-    return f"agent/service/{service}", f"agent/checks?filter=ServiceID==%22{service}%22"
+    server.http("PUT", f"/v1/agent/service/drain/{name}-local?wait=876000h")
+    server.http("PUT", "/v1/agent/check/register", {"Name": name, "TTL": "876000h"})
+    server.http("PUT", f"/v1/agent/check/pass/{name}")
+    server.http("PUT", "/v1/agent/token/agent_recovery", {"Token": _RECOVERY_TOKEN})
+    return (
+        f"agent/service/{service}",
+        f"agent/checks?filter=ServiceID==%22{service}%22",
+        f"agent/checks?filter=Name==%22{name}%22&token={_RECOVERY_TOKEN}",
+    )
 
 
 def _write_etcd(server: Agent, name: str) -> Sequence[str]:
