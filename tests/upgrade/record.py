@@ -1,5 +1,6 @@
 """Replacement of the files in `previous/` by those of this checkout (`scripts/record-release`)."""
 
+import itertools
 import json
 import shutil
 import subprocess
@@ -7,6 +8,8 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+
+from tests.cluster.agents import BackEnd, use_back_end
 
 from . import complete_data, sample_data
 from .releases import (
@@ -24,6 +27,14 @@ from .releases import (
 )
 
 _ROOT = Path(__file__).parents[2]
+_numbers = itertools.count(1)
+
+
+class _RecordingBackEnd(BackEnd):
+    """Processes at addresses that no test uses, because an agent contacts the peers that its data directory names."""
+
+    def create_address(self) -> str:
+        return f"127.15.0.{next(_numbers)}"
 
 
 def build_wheel(folder: Path) -> Path:
@@ -58,7 +69,7 @@ def record_data(release: Release, folder: Path) -> None:
 def main() -> None:
     if "dev" in CURRENT.version:
         sys.exit(f"{CURRENT.version} is not a release. Set the version in src/discovery/__init__.py first.")
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, use_back_end(_RecordingBackEnd()):
         wheel = build_wheel(Path(folder, "source"))
         shutil.rmtree(FILES, ignore_errors=True)
         FILES.mkdir()
