@@ -5,7 +5,6 @@ The previous release never runs the writes of this module, so they may use new f
 
 import base64
 import json
-import tarfile
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -21,7 +20,7 @@ from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.transport.certificates import Authority
 
 from . import sample_data
-from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, stop, wait_for_snapshot
+from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, save_data_dirs, stop, wait_for_snapshot
 
 _FLAGS = (
     *sample_data.FLAGS,
@@ -67,9 +66,7 @@ def record(release: Release, work: Path, recording: Path) -> None:
         verify(cluster.servers[0], responses)
         (recording / BACKUP.name).write_bytes(cluster.servers[0].exchange("GET", "/v1/snapshot")[2])
     (recording / RESPONSES.name).write_text(json.dumps(responses, indent=2) + "\n")
-    with tarfile.open(recording / DATA_DIR.name, "w:gz") as archive:
-        for server in cluster.servers:
-            archive.add(server.data_dir, server.name)
+    save_data_dirs(recording / DATA_DIR.name, *cluster.servers)
 
 
 @contextmanager

@@ -5,7 +5,6 @@ import json
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from .releases import (
     FREQUENT_SNAPSHOTS,
     RESPONSES,
     Release,
+    save_data_dirs,
     stop,
     unpack_previous,
     wait_for_snapshot,
@@ -62,8 +62,7 @@ def record_data(release: Release, folder: Path) -> None:
         first.kill()
         second.kill()
     RESPONSES.write_text(json.dumps(responses, indent=2) + "\n")
-    with tarfile.open(DATA_DIR, "w:gz") as archive:
-        archive.add(second.data_dir, second.name)
+    save_data_dirs(DATA_DIR, second)
 
 
 def main() -> None:

@@ -1,6 +1,8 @@
 """Files of the previous release, and agents that run a chosen release."""
 
+import json
 import signal
+import tarfile
 import zipfile
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +15,7 @@ DATA_DIR = FILES / "data-dir.tar.gz"
 BACKUP = FILES / "backup.snap"
 RESPONSES = FILES / "responses.json"
 COMPLETE = FILES / "complete"
-"""Folder with files of the same names for three servers (`complete_data.py`). Release 0.2.0 has none."""
+"""Folder with files of the same names for three servers (`complete_data.py`)."""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 
@@ -53,6 +55,15 @@ def stop(agent: Agent) -> None:
     if agent.process is not None:
         agent.signal(signal.SIGTERM)
         agent.wait()
+
+
+def save_data_dirs(file: Path, *agents: Agent) -> None:
+    """Archive the data directories of stopped agents. Replace the boot ID, so that a start is the same on every machine."""
+    with tarfile.open(file, "w:gz") as archive:
+        for agent in agents:
+            for heartbeat in agent.data_dir.glob("checks/alive/*"):
+                heartbeat.write_text(json.dumps(json.loads(heartbeat.read_text()) | {"Boot": "recorded"}))
+            archive.add(agent.data_dir, agent.name)
 
 
 def wait_for_snapshot(server: Agent) -> None:
