@@ -125,6 +125,10 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
         until(lambda: resolves_to(server, client), "Consul's DNS to resolve the service of our client")
         until(lambda: resolves_to(client, client), "our DNS to resolve it through Consul's servers")
         assert watch_one_change(client, server) == "blocking-query"
+        assert "AgentCommand" not in server.log() + client.log()
+        assert b"upgrade the servers" in client.status_of("PUT", "/v1/agent-command/ours", {"Action": "enable-maintenance"})[2]
+        status, _, body = client.status_of("GET", "/v1/history/checks")
+        assert (status, b"Some servers run Consul" in body) == (501, True)
         assert client.put("from/ours", b"1")
         assert server.get("from/ours") == b"1"
         assert client.http("DELETE", "/v1/kv/from/ours") is True
