@@ -145,6 +145,39 @@ def test_default_intention_policy_denies_without_acls(tmp_path: Path) -> None:
         agent.kill()
 
 
+def test_datacenter_that_becomes_secondary_keeps_its_services_and_denials(tmp_path: Path) -> None:
+    def deny(agent: Agent, source: str) -> None:
+        send(agent, "POST", "connect/intentions", {"SourceName": source, "DestinationName": "db", "Action": "deny"})
+
+    primary, secondary = create_servers(tmp_path)
+    flags = secondary.flags
+    secondary.flags += ('-hcl=primary_datacenter = "dc2"',)
+    with contextlib.ExitStack() as stack:
+        for agent in (primary, secondary):
+            stack.callback(agent.start().kill)
+        remote, before = Service(primary.ready()), Service(secondary.ready())
+        domain = read_roots(primary)["TrustDomain"]
+        assert domain not in before.leaf["ServiceURI"]
+        deny(secondary, "web")
+        deny(primary, "job")
+
+        secondary.kill()
+        secondary.flags = flags
+        wait_for_same_root(primary, secondary.start().ready())
+        after = Service(secondary)
+        assert domain in after.leaf["ServiceURI"]
+        connect_all(before, after)
+        connect_all(remote, after)
+
+        until(lambda: "delete them here: web => db (deny)" in secondary.log(), "the warning")
+        deny(secondary, "api")
+        assert [is_allowed(secondary, source, "db") for source in ("web", "api", "job")] == [False, False, True]
+        deny(primary, "web")
+        deny(primary, "api")
+        until(lambda: not is_allowed(secondary, "job", "db"), "the replication")
+        assert not is_allowed(secondary, "web", "db")
+
+
 def test_private_keys_are_in_no_response_log_line_or_error(servers: tuple[Agent, Agent]) -> None:
     key = create_key("ec", 256)
     bundle = key + create_root(key, "11111111", 1, int(time_of_day() * 1e9), 10**17).root_cert
