@@ -1,34 +1,24 @@
 """Description of the commands, snapshot sections and messages of the imported release. As a program, it prints it as JSON."""
 
 import json
-from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, get_args
 
 import msgspec
 
+from discovery.__main__ import load_schema
 from discovery.raft.messages import Message
 
 
-def _read_tables() -> tuple[Any, Any, Any]:
-    """Return the commands, the methods by name, and the sections by number. Release 0.2.0 has them as constants."""
-    if find_spec("discovery.model.feature"):
-        schema = import_module("discovery.__main__").load_schema()
-        return schema.commands.values(), schema.methods, schema.sections
-    commands, methods, snapshot = (
-        import_module(f"discovery.{name}") for name in ("model.commands", "model.methods", "state.snapshot")
-    )
-    return get_args(commands.Command), methods.METHODS, snapshot.SECTIONS
-
-
 def describe() -> dict[str, Any]:
-    commands, methods, sections = _read_tables()
+    schema = load_schema()
+    commands, methods, sections = schema.commands.values(), schema.methods, schema.sections
     roots = [*commands, Message, *(kind for _, kind in sections.values())]
     roots += [kind for method in methods.values() for kind in (method.request_type, method.reply_type)]
     structs: dict[str, Any] = {}
     for root in roots:
         _add_structs(root, structs)
     return {
+        "capabilities": list(schema.capabilities),
         "commands": {kind.__name__: kind.__struct_config__.tag for kind in commands},
         "sections": {name: number for number, (name, _) in sections.items()},
         "methods": {str(name): method.write for name, method in methods.items()},

@@ -38,12 +38,16 @@ def new() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", ["commands", "sections", "methods"])
-def test_additions_belong_to_a_capability(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
+def test_additions_belong_to_a_new_capability(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
     assert old[kind].items() <= new[kind].items(), f"{kind} of the previous release were changed or removed"
-    declared = {
-        getattr(each, "__name__", each) for capability in SCHEMA.capabilities.values() for each in getattr(capability, kind)
-    }
-    assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to a Capability"
+    added = [capability for name, capability in SCHEMA.capabilities.items() if name not in old["capabilities"]]
+    declared = {getattr(each, "__name__", each) for capability in added for each in getattr(capability, kind)}
+    assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to a Capability that is not released"
+
+
+def test_released_capabilities_are_still_announced(old: dict[str, Any]) -> None:
+    """Servers of the previous release refuse a feature while another server lacks its name."""
+    assert set(old["capabilities"]) <= set(SCHEMA.encode_capabilities().split())
 
 
 def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[str, Any]) -> None:
