@@ -71,9 +71,9 @@ def test_log_of_the_previous_release_shrinks_and_remains_readable_for_it(tmp_pat
         previous.start(server).put("kept", b"1")
         for number in range(100):
             server.put(f"large/{number}", VALUE)
+        assert not has_space(CURRENT.start(server))
         server.http("DELETE", "/v1/kv/large/?recurse")
-        assert not has_space(server)
-        wait_for_space([CURRENT.start(server)], "new")
+        wait_for_space([server], "new")
         server.kill()
         assert (previous.start(server).get("kept"), server.get("new"), server.get("large/0")) == (b"1", VALUE, None)
         assert server.put("after", b"1")

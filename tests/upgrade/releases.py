@@ -58,12 +58,23 @@ def stop(agent: Agent) -> None:
 
 
 def save_data_dirs(file: Path, *agents: Agent) -> None:
-    """Archive the data directories of stopped agents. Replace the boot ID, so that a start is the same on every machine."""
+    """Archive the data directories of stopped agents, without the boot ID of this machine."""
     with tarfile.open(file, "w:gz") as archive:
         for agent in agents:
-            for heartbeat in agent.data_dir.glob("checks/alive/*"):
-                heartbeat.write_text(json.dumps(json.loads(heartbeat.read_text()) | {"Boot": "recorded"}))
+            _set_boot_id(agent.data_dir, "recorded")
             archive.add(agent.data_dir, agent.name)
+
+
+def unpack_data_dirs(file: Path, folder: Path) -> None:
+    """Extract data directories with the boot ID of this machine, because an agent drops the results of checks after a reboot."""
+    with tarfile.open(file) as archive:
+        archive.extractall(folder)
+    _set_boot_id(folder, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+
+
+def _set_boot_id(folder: Path, boot_id: str) -> None:
+    for heartbeat in folder.glob("**/checks/alive/*"):
+        heartbeat.write_text(json.dumps(json.loads(heartbeat.read_text()) | {"Boot": boot_id}))
 
 
 def wait_for_snapshot(server: Agent) -> None:

@@ -10,11 +10,6 @@ FLAGS = (
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{TOKEN}" default = "{TOKEN}" }} }}',
     "-hcl=connect { enabled = true }",
 )
-_EMPTY_IN_ONE_RELEASE = {
-    *("PeerName", "Mode", "Interval", "Timeout", "ExposedPort", "TransparentProxy", "Peer", "SamenessGroup", "Targets"),
-    *("DefaultAddr", "DefaultPort", "Description", "Meta"),
-}
-"""Fields that one release shows with an empty value and the other omits."""
 
 
 def create_server(folder: Path, *flags: str) -> Agent:
@@ -56,28 +51,6 @@ def verify(agent: Agent, responses: dict[str, Any], *, local: bool = True) -> No
             compare(agent.http("GET", f"/v1/{path}"), expected, path)
 
 
-def verify_after_rollback(agent: Agent, responses: dict[str, Any]) -> None:
-    """Assert that an older `agent` has the objects in the `responses` of a later one, which may have more fields."""
-    for path, later in responses.items():
-        found = agent.http("GET", f"/v1/{path}")
-        assert found, path
-        compare(found, later, path)
-
-
 def compare(found: Any, expected: Any, path: str) -> None:
-    """Assert that the responses of two releases show the same objects."""
-    assert _without_listed_fields(found) == _without_listed_fields(expected), (path, found, expected)
-
-
-def _without_listed_fields(response: Any) -> Any:
-    """Return a response without the fields that only one of the releases shows."""
-    if isinstance(response, list):
-        return list(map(_without_listed_fields, response))
-    if not isinstance(response, dict):
-        return response
-    added = ("Hash",) if "Kind" in response else ("Datacenter",) if "ContentHash" in response else ()
-    return {
-        field: _without_listed_fields(value)
-        for field, value in response.items()
-        if field not in added and (value or field not in _EMPTY_IN_ONE_RELEASE)
-    }
+    """Assert that the responses of two releases show the same objects. Leave out here the fields that this release adds."""
+    assert found == expected, (path, found, expected)

@@ -22,7 +22,7 @@ def test_archive_is_saved_and_restored_through_other_release(tmp_path: Path, pre
             client.put(f"saved/{number}", value)
         archive = client.exchange("GET", "/v1/snapshot")[2]
         client.put("saved/4", b"changed")
-        assert client.status_of("PUT", "/v1/snapshot", archive[:-10])[0] == (500 if older == "client" else 400)
+        assert client.status_of("PUT", "/v1/snapshot", archive[:-10])[0] == 400
         assert client.get("saved/4") == b"changed"
         assert client.status_of("PUT", "/v1/snapshot", archive)[0] == 200
         assert client.get("saved/4") == value

@@ -31,10 +31,9 @@ def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path,
     first, second, last = cluster.servers
     usual, later = last.program, [sys.executable, later_agent.__file__]
     first.program = second.program = later
+    last.prefix = previous.prefix
     try:
-        # Servers of different releases may fail to create a cluster (docs/upgrading.md).
         cluster.start()
-        previous.start(last)
         until(lambda: REFUSAL in first.status_of("GET", "/v1/query")[2], "the refusal")
         stop(last)
         assert REFUSAL in cluster.leader().status_of("POST", "/v1/query", QUERY)[2]

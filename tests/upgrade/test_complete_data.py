@@ -1,7 +1,6 @@
 """Recordings with every kind of data: one that this release writes now, and that of the previous release."""
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -13,9 +12,7 @@ from tests.features.ranges.cluster import SETTLE_SECONDS
 from tests.schema import SCHEMA
 
 from . import complete_data
-from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, RESPONSES, Release
-
-RELEASES = ["current", "previous"] if COMPLETE.exists() else ["current"]
+from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +22,7 @@ def current_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return work / "recording"
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=["current", "previous"])
 def recorded(request: pytest.FixtureRequest) -> tuple[Release, Path]:
     """Return a release, and the folder of its recording."""
     if request.param == "previous":
@@ -44,8 +41,7 @@ def test_recording_has_every_section_and_kind_of_entry(current_recording: Path) 
 
 def test_data_directories_survive_upgrade_and_rollback(recorded: tuple[Release, Path], tmp_path: Path) -> None:
     writer, recording = recorded
-    with tarfile.open(recording / DATA_DIR.name) as archive:
-        archive.extractall(tmp_path)
+    unpack_data_dirs(recording / DATA_DIR.name, tmp_path)
     for release in dict.fromkeys((CURRENT, writer)):
         with complete_data.run_servers(release, tmp_path, recording) as cluster:
             complete_data.verify(cluster.servers[0], json.loads((recording / RESPONSES.name).read_text()))

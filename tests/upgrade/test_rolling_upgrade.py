@@ -130,7 +130,7 @@ def test_upgrade_and_rollback_fail_no_request(tmp_path: Path, previous: Release)
                     replace(server, previous, loads)
             sample_data.verify(newer, old | new)
             sample_data.write(newer, "newer-client")
-            sample_data.verify_after_rollback(previous.start(newer), old | new)
+            sample_data.verify(previous.start(newer), old | new)
         for server, load in itertools.product(cluster.servers, loads):
             server.wait_for_value(load.keys[-1], b"value")
             assert server.http("GET", f"/v1/kv/{load.prefix}?keys&stale") == load.keys

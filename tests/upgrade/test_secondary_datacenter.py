@@ -1,32 +1,20 @@
-"""Upgrade and rollback of a secondary datacenter that has a root and intentions of its own."""
+"""Upgrade and rollback of one of two datacenters."""
 
-import contextlib
 from pathlib import Path
 
-from tests.cluster.agents import Agent, until
-from tests.cluster.test_mesh_datacenters import (
-    Service,
-    connect_all,
-    create_servers,
-    is_allowed,
-    read_roots,
-    send,
-    wait_for_same_root,
+from tests.cluster.test_acl_datacenters import call
+from tests.cluster.test_mesh_datacenters import Service, connect_all, create_servers, is_allowed, wait_for_same_root
+from tests.cluster.test_replaced_primary import (
+    REPLACED,
+    check_copies_survive_until_the_restore,
+    rebuild,
+    started,
+    wait_for_errors,
+    write_denial,
 )
-from tests.cluster.test_replaced_primary import check_copies_survive_until_the_restore
 from tests.cluster.test_replication import ACL, check_restore, run_datacenters
 
-from .releases import Release
-
-
-def restart(agent: Agent, prefix: list[str]) -> None:
-    agent.kill()
-    agent.prefix = prefix
-    agent.start().ready()
-
-
-def deny(agent: Agent, source: str) -> None:
-    send(agent, "POST", "connect/intentions", {"SourceName": source, "DestinationName": "db", "Action": "deny"})
+from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot
 
 
 def test_primary_of_the_previous_release_is_recognized_also_after_its_upgrade(tmp_path: Path, previous: Release) -> None:
@@ -34,39 +22,25 @@ def test_primary_of_the_previous_release_is_recognized_also_after_its_upgrade(tm
     primary.prefix = previous.prefix
     with run_datacenters(primary, secondary):
         check_copies_survive_until_the_restore(primary, secondary)
-        restart(primary, [])
-        check_restore(primary, secondary)
+        primary.kill()
+        primary.prefix = CURRENT.prefix
+        check_restore(primary.start().ready(), secondary)
 
 
-def test_secondary_keeps_its_services_and_denials(tmp_path: Path, previous: Release) -> None:
-    primary, secondary = create_servers(tmp_path)
+def test_secondary_keeps_its_copies_and_their_origin(tmp_path: Path, previous: Release) -> None:
+    """The primary datacenter is replaced, so that the secondary one cannot copy anything again."""
+    primary, secondary = create_servers(tmp_path, FREQUENT_SNAPSHOTS)
     secondary.prefix = previous.prefix
-    with contextlib.ExitStack() as stack:
-        for agent in (primary, secondary):
-            stack.callback(agent.start().kill)
-        remote, before = Service(primary.ready()), Service(secondary.ready())
-        domain = read_roots(primary)["TrustDomain"]
-        assert domain not in before.leaf["ServiceURI"]
-        deny(secondary, "web")
-        deny(primary, "job")
-
-        restart(secondary, [])
-        wait_for_same_root(primary, secondary)
-        after = Service(secondary)
-        assert domain in after.leaf["ServiceURI"]
-        connect_all(before, after)
-        connect_all(remote, after)
-
-        until(lambda: "delete them here: web => db (deny)" in secondary.log(), "the warning")
-        deny(secondary, "api")
-        assert [is_allowed(secondary, source, "db") for source in ("web", "api", "job")] == [False, False, True]
-        deny(primary, "web")
-        deny(primary, "api")
-        until(lambda: not is_allowed(secondary, "job", "db"), "the replication")
-        assert not is_allowed(secondary, "web", "db")
-
-        restart(secondary, previous.prefix)
-        # Release 0.2.0 would take the trust domain from a partly replayed log. This read waits for the end of the replay.
-        assert read_roots(secondary)["TrustDomain"] == domain
-        connect_all(remote, after, Service(secondary))
-        assert not is_allowed(secondary, "web", "db")
+    with started(primary, secondary):
+        wait_for_same_root(primary.ready(), secondary.ready())
+        write_denial(primary, secondary)
+        services = Service(primary), Service(secondary)
+        wait_for_snapshot(secondary)
+        stop(secondary)
+        rebuild(primary, secondary)
+        for release in (CURRENT, previous):
+            wait_for_errors(release.start(secondary), REPLACED)
+            assert not is_allowed(secondary, "web", "db")
+            assert REPLACED in call(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "lost"})[1]
+            connect_all(*services, Service(secondary))
+            wait_for_snapshot(secondary)

@@ -1,39 +1,24 @@
 """Data directories and backups across releases."""
 
 import json
-import tarfile
-from collections.abc import Iterator
-from pathlib import Path
-
-import pytest
 
 from tests.cluster.agents import Agent
 
 from . import sample_data
-from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, Release
-
-
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[Agent]:
-    agent = sample_data.create_server(tmp_path)
-    yield agent
-    agent.kill()
+from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
 
 
 def test_data_directory_survives_upgrade_and_rollback(server: Agent, previous: Release) -> None:
-    with tarfile.open(DATA_DIR) as archive:
-        archive.extractall(server.data_dir.parent)
+    unpack_data_dirs(DATA_DIR, server.data_dir.parent)
     old = json.loads(RESPONSES.read_text())
     sample_data.verify(CURRENT.start(server), old)
     new = sample_data.write(server, "new")
     backup = server.exchange("GET", "/v1/snapshot")[2]
 
-    sample_data.verify(previous.start(server), old)
-    sample_data.verify_after_rollback(server, new)
+    sample_data.verify(previous.start(server), old | new)
     server.http("DELETE", "/v1/kv/?recurse")
     server.http("PUT", "/v1/snapshot", backup)
-    sample_data.verify(server, old)
-    sample_data.verify_after_rollback(server, new)
+    sample_data.verify(server, old | new)
 
 
 def test_backup_of_previous_release_is_restored(server: Agent) -> None:

@@ -1,0 +1,51 @@
+"""Requests through a client agent whose server has the other release."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.agents import Cluster, running, until
+from tests.cluster.watching import watch_one_change
+
+from .releases import Release
+
+
+@pytest.fixture(scope="module", params=["older server", "older client"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, previous: Release) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("mixed"), 1, clients=1, flags=['-hcl=history { retention = "1h" }'])
+    server, client = cluster.agents
+    (server if request.param == "older server" else client).prefix = previous.prefix
+    with running(cluster):
+        yield cluster
+        assert "Traceback" not in server.log() + client.log()
+
+
+def test_mesh_data_and_autopilot_keep_our_bodies(cluster: Cluster) -> None:
+    """These methods are translated for Consul only."""
+    server, client = cluster.agents
+    assert client.http("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "db", "ConnectTimeout": "7s"}) is True
+    assert client.http("GET", "/v1/config/service-resolver/db")["ConnectTimeout"] == "7s"
+    assert len(client.http("GET", "/v1/config/service-resolver")) == 1
+    client.http("POST", "/v1/connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
+    [intention] = client.http("GET", "/v1/connect/intentions")
+    assert intention["CreatedAt"] == server.http("GET", "/v1/connect/intentions")[0]["CreatedAt"]
+    health = until(lambda: client.http("GET", "/v1/operator/autopilot/health"), "a healthy server")
+    assert health["Servers"][0]["SerfStatus"] == "alive"
+    assert [each["Name"] for each in client.http("GET", "/v1/operator/autopilot/state")["Servers"].values()] == [server.name]
+
+
+def test_client_subscribes_to_the_other_release(cluster: Cluster) -> None:
+    server, client = cluster.agents
+    until(lambda: watch_one_change(client, server) == "streaming", "a change from a subscription")
+
+
+def test_agents_execute_commands_of_the_other_release(cluster: Cluster) -> None:
+    for sender, receiver in (cluster.agents, cluster.agents[::-1]):
+        sender.http("PUT", f"/v1/agent-command/{receiver.name}", {"Action": "enable-maintenance"})
+        assert "_node_maintenance" in receiver.http("GET", "/v1/agent/checks")
+
+
+def test_client_reads_the_history_of_the_other_release(cluster: Cluster) -> None:
+    server, client = cluster.agents
+    server.http("PUT", "/v1/catalog/register", {"Node": "recorded", "Address": "192.0.2.1", "Check": {"Name": "up"}})
+    until(lambda: client.http("GET", "/v1/history/checks?node=recorded")["Rows"], "the recorded check")
