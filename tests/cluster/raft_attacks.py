@@ -40,8 +40,8 @@ def encode_frame(data: bytes) -> bytes:
 
 
 def encode_hello(server_id: str, **changes: object) -> bytes:
-    """Return the first frame of a server with an older version, which has no cluster id."""
-    hello = {"format": FORMAT, "cluster": "dc1", "server_id": server_id, "snapshot": False, **changes}
+    """Return the first frame of a server that knows no cluster id."""
+    hello = {"format": FORMAT, "cluster": "dc1", "server_id": server_id, "snapshot": False, "receiver": "", **changes}
     return encode_frame(msgspec.msgpack.encode(hello))
 
 

@@ -55,14 +55,14 @@ def test_messages_of_unknown_server_are_refused(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("from_known_address", [False, True])
-@pytest.mark.parametrize("cluster_id", [None, "", "0" * 32])
-def test_messages_in_the_name_of_a_server_are_refused(cluster: Cluster, from_known_address: bool, cluster_id: str | None) -> None:
+@pytest.mark.parametrize("cluster_id", ["", "0" * 32])
+def test_messages_in_the_name_of_a_server_are_refused(cluster: Cluster, from_known_address: bool, cluster_id: str) -> None:
     terms = [raft_state(server)[1] for server in cluster.servers]
     leader = cluster.leader()
     for target in cluster.servers:
         for victim in cluster.servers:
             sender = raft_state(victim)[0]
-            hello = encode_hello(sender, **({} if cluster_id is None else {"cluster_id": cluster_id}))
+            hello = encode_hello(sender, cluster_id=cluster_id)
             messages = [message for _, message in forge_messages(sender, *raft_state(target))]
             source = victim.address if from_known_address else ""
             for message in messages if victim is leader else messages[:1]:

@@ -50,7 +50,7 @@ def forge(rng: random.Random, core: Raft, senders: Sequence[str]) -> PeerMessage
         (
             AppendEntries(sender, own, message_term, previous, previous_term, index(), entries),
             AppendReply(sender, own, message_term, rng.random() < 0.5, index(), index(), term(), rebuild_id),
-            Heartbeat(sender, own, message_term, index(), index(), rng.choice((None, term())), core._rebuild_id),
+            Heartbeat(sender, own, message_term, index(), index(), rng.choice((0, term())), core._rebuild_id),
             HeartbeatReply(sender, own, message_term, number(rng, 5), rebuild_id),
             RequestVote(sender, own, message_term, index(), term(), rng.random() < 0.5, rng.random() < 0.5),
             VoteReply(sender, own, message_term, rng.random() < 0.5, rng.random() < 0.5),

@@ -339,7 +339,7 @@ def test_server_can_campaign_until_its_removal_is_committed() -> None:
     removal = Entry(2, 1, EntryKind.CONFIGURATION, encode_configuration(members((S2, S3))))
     step(core, AppendEntries(S2, S1, 1, 1, 1, 0, (removal,)))
     assert core._can_campaign()
-    step(core, Heartbeat(S2, S1, 1, 2, 1))
+    step(core, Heartbeat(S2, S1, 1, 2, 1, 1))
     assert not core._can_campaign()
 
 

@@ -77,7 +77,7 @@ def test_term_vote_and_entries_are_written_but_not_commit_index() -> None:
     assert (ready.must_sync, ready.hard_state, ready.entries) == (True, None, tuple(log_of([5], 2)))
     finish(core, ready)
 
-    core.step(Heartbeat(S2, S1, 5, 2, 2), 0.0)
+    core.step(Heartbeat(S2, S1, 5, 2, 2, 5), 0.0)
     ready = take_ready(core)
     assert (ready.must_sync, ready.write_id) == (False, None)
     assert [entry.index for entry in ready.committed] == [1, 2]
@@ -273,7 +273,7 @@ def test_restarted_follower_applies_committed_entries_once() -> None:
 def test_restart_from_snapshot_applies_only_newer_entries() -> None:
     core = raft(base=(5, 2), terms=[2, 3])
     assert (core.first_index, core.last_index, core.applied_index, core.commit_index) == (6, 7, 5, 5)
-    outcome = step(core, Heartbeat(S2, S1, 3, 7, 1))
+    outcome = step(core, Heartbeat(S2, S1, 3, 7, 1, 3))
     assert [entry.index for entry in outcome.committed] == [6, 7]
 
 
@@ -338,7 +338,7 @@ def test_log_without_snapshot_must_start_at_index_one() -> None:
 @pytest.mark.parametrize("page", [1, 100, 1 << 20])
 def test_pages_of_committed_entries_are_complete_and_unique(page: int) -> None:
     core = raft(terms=[1] * 10, max_apply_bytes=page)
-    core.step(Heartbeat(S2, S1, 1, 10, 1), 0.0)
+    core.step(Heartbeat(S2, S1, 1, 10, 1, 1), 0.0)
     pages = []
     while (ready := core.ready()) is not None:
         pages.append([entry.index for entry in ready.committed])

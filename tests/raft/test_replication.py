@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Sequence
 
@@ -21,9 +20,7 @@ from discovery.raft.messages import (
     Heartbeat,
     HeartbeatReply,
     Message,
-    RequestVote,
     TimeoutNow,
-    VoteReply,
 )
 
 from .rig import (
@@ -421,25 +418,8 @@ def test_follower_commits_only_entries_that_match_the_leader(
 @pytest.mark.parametrize(("commit", "committed"), [(1, 2), (2, 2), (3, 3)])
 def test_heartbeat_never_decreases_the_commit_index(commit: int, committed: int) -> None:
     core = raft(terms=[1, 1, 1], committed=2)
-    step(core, Heartbeat(S2, S1, 1, commit, 1))
+    step(core, Heartbeat(S2, S1, 1, commit, 1, 1))
     assert core.commit_index == committed
-
-
-@covers(62)
-def test_server_with_lost_entries_does_not_vote_until_it_has_them_again() -> None:
-    """The leaders have release 0.2.0, whose heartbeats have no `commit_term`. `test_rebuild.py` has the present ones."""
-    core = raft(terms=[1, 1, 1])
-    with pytest.raises(MalformedMessage, match="damaged, truncated or lost"):
-        core.step(Heartbeat(S2, S1, 1, 4, 1), 0.0)
-    assert core.deadline() == math.inf
-    core._timer.last_contact = -math.inf
-    assert not step(core, RequestVote(S3, S1, 2, 9, 1)).one(VoteReply).granted
-    step(core, append((3, 1), (command(4, 1), command(5, 2), command(6, 2)), term=2, commit=6), Heartbeat(S2, S1, 2, 0, 1))
-    assert core.deadline() == math.inf
-    step(core, Heartbeat(S2, S1, 2, 6, 2))
-    assert core.deadline() < math.inf
-    core._timer.last_contact = -math.inf
-    assert step(core, RequestVote(S3, S1, 3, 9, 2)).one(VoteReply).granted
 
 
 @pytest.mark.parametrize(

@@ -267,7 +267,7 @@ def test_follower_only_replies_to_heartbeats_while_installing_a_snapshot() -> No
     core.step(header(7, 4), 0.0)
     outcome = process_ready(core, install=False)
     assert len(outcome.installed) == 1
-    core.step(Heartbeat(S2, S1, 9, 3, 5), 0.0)
+    core.step(Heartbeat(S2, S1, 9, 3, 5, 1), 0.0)
     core.step(AppendEntries(S2, S1, 9, 7, 4, 8, tuple(log_of([9], 8))), 0.0)
     core.step(header(8, 9), 0.0)
     outcome = process_ready(core, install=False)

@@ -6,7 +6,6 @@ what it has recorded there.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from discovery.model.identifiers import Address, ServerId
@@ -58,10 +57,7 @@ class Attacker:
             self._send_snapshot(target, hello, self._forge_snapshot(target, sender))
 
     def _forge_hello(self, target: Node, sender: ServerId) -> Hello:
-        """Pretend to be an older version only if the server does not accept those any more."""
-        ids: Sequence[str | None] = ["", "guessed", target.raft.configuration.cluster_id]
-        if target.raft.configuration.cluster_id:
-            ids = [*ids, None]
+        ids = ["", "guessed", target.raft.configuration.cluster_id]
         return Hello(FORMAT, "dc1", sender, False, self._cluster.rng.choice(ids), proof="guessed")
 
     def _forge_snapshot(self, target: Node, sender: ServerId) -> InstallSnapshot:

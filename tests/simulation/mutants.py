@@ -132,9 +132,9 @@ def has_lease_during_transfer(self: Leader, now: float) -> bool:
 
 
 def send_commit_beyond_match(self: Leader, now: float) -> int:
-    number = self._rounds.begin(now)
+    number, commit = self._rounds.begin(now), self._log.committed
     for peer in self.progress:
-        self._send(Heartbeat(self._server_id, ServerId(peer), self._term, self._log.committed, number))
+        self._send(Heartbeat(self._server_id, ServerId(peer), self._term, commit, number, self._log.term_at(commit) or 0))
     return number
 
 

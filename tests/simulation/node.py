@@ -302,7 +302,7 @@ class Node:
         configuration = self.raft.configuration
         if self.raft.role is not Role.LEADER or self.runs_old_version or configuration.cluster_id:
             return
-        if self.access.has_cluster_ids(configuration.ids() - {self.name}):
+        if self.access.have_connected(configuration.ids() - {self.name}):
             try:
                 change = ConfigurationChange(ChangeKind.SET_CLUSTER_ID, cluster_id=f"created by {self.name}")
                 self.raft.propose_configuration(change)

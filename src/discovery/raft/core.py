@@ -138,8 +138,6 @@ class Raft:
         self._rng = rng
         self._rebuild_id = 0
         """ID of the rebuild of this server, or 0. It remains until the end of the rebuild is durable."""
-        self._missing_index = 0
-        """Highest commit index that a leader has sent during the rebuild."""
         self.rebuilding_voters: set[ServerId] = set()
         """Servers that have refused their vote because they are being rebuilt, since the last contact with a leader."""
         # A snapshot without a term is left when only the log was lost. One at index 0 is only a list of members.
@@ -423,7 +421,7 @@ class Raft:
         elif self.role is Role.CANDIDATE and self._persistence.durable == HardState(self.term, self.server_id):
             self._count_vote(self.server_id, granted=True)
         elif self._rebuild_id and self.vote != UNKNOWN_VOTE and self._persistence.durable == HardState(self.term, self.vote):
-            self._rebuild_id = self._missing_index = 0
+            self._rebuild_id = 0
 
     def tick(self, now: float) -> None:
         """Send due heartbeats or start a due election.
@@ -739,8 +737,6 @@ class Raft:
             return
         log, entries = self._log, message.entries
         prev_index, prev_term = message.prev_index, message.prev_term
-        if self._rebuild_id:
-            self._missing_index = max(self._missing_index, message.commit)
         if prev_index < log.committed:
             # The leader has all committed entries, so the logs are equal up to the commit index.
             self._check_committed_entries(message)
@@ -771,24 +767,17 @@ class Raft:
         if self._installing is None:
             if message.commit > self._log.committed:
                 self._commit_or_rebuild(message)
-            if self.vote == UNKNOWN_VOTE and self._is_rebuilt(message):
+            if self.vote == UNKNOWN_VOTE and message.finished_rebuild_id == self._rebuild_id:
                 self.vote = message.sender
         self._reply_to_heartbeat(message.sender, message.sequence)
 
     def _commit_or_rebuild(self, message: Heartbeat) -> None:
         """Advance the commit index. The leader names only entries that this server has acknowledged, so any other was lost."""
         own_term = self._log.term_at(message.commit)
-        if own_term is not None and message.commit_term in (None, own_term):
+        if own_term == message.commit_term:
             self._log.commit_to(message.commit)
-        elif own_term is None or message.commit_term:
-            if self.vote != UNKNOWN_VOTE:
-                self._begin_rebuild()
-            if message.commit_term is None:
-                self._missing_index = max(self._missing_index, message.commit)
-                raise MalformedMessage(
-                    f"commit {message.commit} beyond {self._log!r}: this log was damaged, truncated or lost, and a leader of "
-                    "release 0.2.0 does not send it again: upgrade or restart the leader"
-                )
+        elif (own_term is None or message.commit_term) and self.vote != UNKNOWN_VOTE:
+            self._begin_rebuild()
 
     def _reply_to_heartbeat(self, leader: ServerId, sequence: int) -> None:
         self._reply_when_term_durable(HeartbeatReply(self.server_id, leader, self.term, sequence, self._rebuild_id, self.disk))
@@ -808,12 +797,6 @@ class Raft:
         self._rebuild_id = self._rng.randrange(1, 1 << 62)
         if self.term:
             self.vote = UNKNOWN_VOTE
-
-    def _is_rebuilt(self, message: Heartbeat) -> bool:
-        if message.commit_term is not None:
-            return message.finished_rebuild_id == self._rebuild_id
-        # A leader of release 0.2.0 knows no rebuilds. The servers that it adds must still get their vote.
-        return self._log.term_at(message.commit) == self.term and self._log.persisted >= self._missing_index
 
     # --- Followers: snapshots ---
 

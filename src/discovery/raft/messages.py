@@ -141,18 +141,18 @@ class Heartbeat(Envelope, frozen=True, array_like=True, tag=3):
 
     `sequence` is the number of the round; a reply with it confirms leadership when the round was sent.
 
-    `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has it. Release 0.2.0 sends None.
+    `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has it.
     `finished_rebuild_id` tells the receiver that its rebuild with this ID is finished.
     """
 
     commit: Number
     sequence: Number
-    commit_term: Number | None = None
+    commit_term: Number = 0
     finished_rebuild_id: Number = 0
 
 
 class HeartbeatReply(Envelope, frozen=True, array_like=True, tag=4):
-    """Reply to a heartbeat. `rebuild_id` is 0 unless the sender is being rebuilt. Release 0.2.0 sends no `disk`."""
+    """Reply to a heartbeat. `rebuild_id` is 0 unless the sender is being rebuilt."""
 
     sequence: Number
     rebuild_id: Number = 0

@@ -313,7 +313,7 @@ class Server:
             reconciler=reconciler,
             autopilot=self.autopilot,
             cluster_id=ClusterIdCreator(
-                replica=self.replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=self._log
+                replica=self.replica, have_connected=self.raft_node.peer_access.have_connected, log=self._log
             ),
             metrics=self._metrics,
             log=self._log,

@@ -50,14 +50,6 @@ def test_slow_leader_stays_if_each_majority_has_a_slow_disk() -> None:
     assert choose(0, [("ample", 0.5), ("ample", 0.5), ("ample", 0.001)]) is None
 
 
-def test_previous_release_takes_over_only_from_a_nearly_full_disk() -> None:
-    old = [Follower(ServerId(name), None, 0.001) for name in "ab"]
-    new = Follower(ServerId("c"), DiskReport(can_lead=True), 0.1)
-    assert choose_successor(old, voters=3, is_low=False, write_seconds=5) is None
-    assert choose_successor(old, voters=3, is_low=True, write_seconds=0) == "a"
-    assert choose_successor([*old, new], voters=4, is_low=True, write_seconds=0) == "c"
-
-
 @given(st.permutations([0.001] * 3 + [5.0] * 7))
 def test_disk_that_is_fast_at_times_is_neither_slow_nor_fast(writes: list[float]) -> None:
     times = measure(writes)

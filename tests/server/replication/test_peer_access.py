@@ -15,7 +15,7 @@ from discovery.raft.messages import Server as RaftServer
 from discovery.server.replication.peer_access import PeerAccess
 from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
-from tests.raft.rig import Cluster, raft
+from tests.raft.rig import Cluster
 from tests.server.rig import FakeMember, client_member
 
 HOSTS = {"s1": "10.0.0.1", "s2": "10.0.0.2", "s3": "10.0.0.3", "s4": "10.0.0.4"}
@@ -45,7 +45,7 @@ class Server:
         return self.access.complete_hello(Hello(FORMAT, "dc1", self.name, False), Address(f"{HOSTS[other.name]}:8300"))
 
 
-def old_hello(name: str) -> Hello:
+def plain_hello(name: str) -> Hello:
     return Hello(FORMAT, "dc1", ServerId(name), False)
 
 
@@ -72,13 +72,12 @@ def create_id(cluster: Cluster, cluster_id: str = "secret") -> None:
         ({"proof": "guessed"}, "10.0.0.3", "must connect from 10.0.0.2"),
         ({"cluster_id": "other"}, "10.0.0.2", "belongs to a different cluster"),
         ({"cluster_id": ""}, "10.0.0.2", "does not know the cluster id yet"),
-        ({"cluster_id": None}, "10.0.0.2", "upgrade it"),
     ],
 )
 def test_only_servers_of_the_cluster_are_accepted(changes: dict[str, Any], host: str, reason: str) -> None:
     cluster = started_cluster()
     create_id(cluster)
-    hello = msgspec.structs.replace(old_hello("s2"), **{"cluster_id": "secret", **changes})
+    hello = msgspec.structs.replace(plain_hello("s2"), **{"cluster_id": "secret", **changes})
     receiver = Server(cluster["s1"])
     if not reason:
         receiver.access.check_hello(hello, host)
@@ -93,7 +92,7 @@ def test_leader_presents_the_cluster_id_to_a_peer_that_lacks_it(receiver: str, s
     create_id(cluster)
     server = Server(cluster[receiver], members=HOSTS)
     with pytest.raises(PeerRefused, match="does not know the cluster id yet"):
-        server.access.check_hello(msgspec.structs.replace(old_hello(sender), cluster_id=""), HOSTS[sender])
+        server.access.check_hello(plain_hello(sender), HOSTS[sender])
     assert server.greeted == [sender] * is_greeted
 
 
@@ -105,25 +104,20 @@ def test_cluster_id_is_set_once_and_survives_membership_changes() -> None:
     assert cluster["s2"].committed_configuration.cluster_id == "secret"
 
 
-def test_servers_with_older_version_are_accepted_until_there_is_a_cluster_id() -> None:
+def test_cluster_id_waits_until_all_servers_have_connected() -> None:
     cluster = started_cluster()
-    receiver, other = Server(cluster["s1"]), Server(cluster["s2"])
-    receiver.access.check_hello(old_hello("s3"), "127.0.0.1")
-    other.connect(receiver)
-    assert receiver.access.has_cluster_ids([ServerId("s2")])
-    assert not receiver.access.has_cluster_ids([ServerId("s2"), ServerId("s3")])
+    receiver, others = Server(cluster["s1"]), [ServerId("s2"), ServerId("s3")]
+    Server(cluster["s2"]).connect(receiver)
+    assert receiver.access.have_connected(others[:1])
+    assert not receiver.access.have_connected(others)
     Server(cluster["s3"]).connect(receiver)
-    assert receiver.access.has_cluster_ids([ServerId("s2"), ServerId("s3")])
-    create_id(cluster)
-    with pytest.raises(PeerRefused, match="upgrade it"):
-        receiver.access.check_hello(old_hello("s3"), "10.0.0.3")
+    assert receiver.access.have_connected(others)
 
 
-def test_server_with_older_version_outside_the_configuration_needs_its_address() -> None:
-    receiver = Server(raft("s1", ()), members=("s2",))
-    receiver.access.check_hello(old_hello("s2"), "10.0.0.2")
+def test_unknown_address_is_refused_before_there_is_a_cluster_id() -> None:
+    cluster = started_cluster()
     with pytest.raises(PeerRefused, match="must connect from"):
-        receiver.access.check_hello(old_hello("s2"), "127.0.0.1")
+        Server(cluster["s3"]).connect(Server(cluster["s1"]), "127.0.0.1")
 
 
 def test_empty_server_learns_cluster_id_from_the_leader() -> None:

@@ -235,7 +235,7 @@ def encode_frame(data: bytes) -> bytes:
 
 
 def encode_hello(**changes: Any) -> bytes:
-    fields: dict[str, Any] = {"format": FORMAT, "cluster": "", "server_id": "x", "snapshot": False} | changes
+    fields: dict[str, Any] = {"format": FORMAT, "cluster": "", "server_id": "x", "snapshot": False, "receiver": ""} | changes
     return encode_frame(msgspec.msgpack.encode(Hello(**fields)))
 
 
@@ -305,13 +305,18 @@ async def test_hello_is_completed_for_each_address() -> None:
         await sender.peers.send_hello(Address(address))
         await sender.peers.close()
         await receiver.wait_until(lambda: len(receiver.hellos) == 3)
-    expected = [Hello(FORMAT, "", ServerId("sender"), each, f"for {address}", pipelining=each) for each in (False, True, False)]
+    expected = [Hello(FORMAT, "", ServerId("sender"), each, f"for {address}", receiver="") for each in (False, True, False)]
     assert receiver.hellos == [(hello, "127.0.0.1") for hello in expected]
 
 
-def test_hello_of_older_version_is_accepted() -> None:
-    older = msgspec.msgpack.encode({"format": FORMAT, "cluster": "dc1", "server_id": "a", "snapshot": False})
-    assert msgspec.msgpack.decode(older, type=Hello) == Hello(FORMAT, "dc1", ServerId("a"), False, cluster_id=None)
+async def test_server_before_0_3_0_is_refused_with_advice(caplog: pytest.LogCaptureFixture) -> None:
+    receiver = Server("receiver")
+    hello = msgspec.msgpack.encode({"format": FORMAT, "cluster": "", "server_id": "x", "snapshot": False, "cluster_id": ""})
+    data = bytes([RAFT]) + encode_frame(hello) + encode_frame(b"message")
+    async with start_server(receiver) as address, RawConnection.open(address, data) as connection:
+        assert await connection.read_until_closed() == b""
+    assert receiver.received == []
+    assert ["to 0.3.0 first" in str(vars(record)) for record in caplog.records if record.levelname == "WARNING"] == [True]
 
 
 SNAPSHOT = random.Random(3).randbytes(5 << 20)
@@ -514,7 +519,7 @@ async def test_stalled_receiver_limits_the_data_in_flight(monkeypatch: pytest.Mo
     assert len(list(chunks)) > 140
 
 
-async def test_refusal_in_the_middle_reaches_a_pipelining_sender(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refusal_in_the_middle_reaches_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(_sink: Sink, _data: bytes) -> None:
         raise OSError(28, "No space left on device")
 
@@ -524,23 +529,3 @@ async def test_refusal_in_the_middle_reaches_a_pipelining_sender(monkeypatch: py
         with pytest.raises(SnapshotRefused, match="No space left"):
             await sender.peers.send_snapshot(Address(address), b"meta", iter([bytes(1 << 20)] * 200))
     assert receiver.sinks[0].aborted.is_set()
-
-
-async def test_sender_waits_for_a_receiver_without_pipelining(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.2.0 closes the connection if a frame arrives before the last one is acknowledged."""
-    sender = Server("sender", complete_hello=lambda hello, _address: msgspec.structs.replace(hello, pipelining=False))
-    receiver, write = Server("receiver"), Sink.write
-
-    async def write_late(sink: Sink, data: bytes) -> None:
-        await asyncio.to_thread(lambda: None)
-        await write(sink, data)
-
-    async def chunks() -> AsyncIterator[bytes]:
-        for count in range(20):
-            assert receiver.sinks[0].writes == count
-            yield b"x"
-
-    monkeypatch.setattr(Sink, "write", write_late)
-    async with start_server(receiver) as address:
-        await sender.peers.send_snapshot(Address(address), b"meta", chunks())
-    assert receiver.sinks[0].finished

@@ -17,11 +17,11 @@ _WARN_AFTER_SECONDS: Final = 60.0
 
 
 class ClusterIdCreator:
-    """Task of the leader. `has_cluster_ids` returns whether the version of all these servers supports cluster ids."""
+    """Task of the leader. `have_connected` returns whether all of these servers have connected to this one."""
 
-    def __init__(self, *, replica: Replica, has_cluster_ids: Callable[[Collection[ServerId]], bool], log: logging.Logger) -> None:
+    def __init__(self, *, replica: Replica, have_connected: Callable[[Collection[ServerId]], bool], log: logging.Logger) -> None:
         self._replica = replica
-        self._has_cluster_ids = has_cluster_ids
+        self._have_connected = have_connected
         self._log = log
 
     async def run(self) -> None:
@@ -29,13 +29,13 @@ class ClusterIdCreator:
         warn_at = asyncio.get_running_loop().time() + _WARN_AFTER_SECONDS
         while not self._replica.configuration.cluster_id:
             others = {each for each in self._replica.configuration.ids() - {self._replica.server_id} if not is_placeholder(each)}
-            if self._has_cluster_ids(others):
+            if self._have_connected(others):
                 await self._create()
             elif asyncio.get_running_loop().time() >= warn_at:
                 warn_at += _WARN_AFTER_SECONDS * 60
-                missing = sorted(server for server in others if not self._has_cluster_ids([server]))
+                missing = sorted(server for server in others if not self._have_connected([server]))
                 self._log.warning(
-                    "Raft connections are not protected by a cluster id yet: start or upgrade these servers, or remove them",
+                    "Raft connections are not protected by a cluster id yet: start these servers, or remove them",
                     extra=fields(servers=", ".join(missing)),
                 )
             await asyncio.sleep(_RETRY_SECONDS)

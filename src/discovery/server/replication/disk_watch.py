@@ -77,28 +77,27 @@ class WriteTimes:
 
 
 class Follower(NamedTuple):
-    """Voter that replies and has the log. `round_trip` is in seconds. Release 0.2.0 reports no `disk`."""
+    """Voter that replies and has the log. `round_trip` is in seconds."""
 
     id: ServerId
-    disk: DiskReport | None
+    disk: DiskReport
     round_trip: float
 
     @property
     def write_seconds(self) -> float:
-        return math.inf if self.disk is None or self.disk.max_write_seconds is None else self.disk.max_write_seconds
+        return math.inf if self.disk.max_write_seconds is None else self.disk.max_write_seconds
 
 
 def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool, write_seconds: float) -> ServerId | None:
     """Return the follower that should take over from a leader with this disk, or None."""
     if is_low:
-        # Release 0.2.0 may have no space either, but it never hands the leadership back.
-        able = [each for each in followers if each.disk is None or each.disk.can_lead]
+        able = [each for each in followers if each.disk.can_lead]
     else:
         faster = [each for each in followers if _SLOW_FACTOR * each.write_seconds + each.round_trip < write_seconds]
         # Otherwise each commit would still wait for a slow disk or a distant server.
         is_useful = write_seconds >= _SLOW_SECONDS and len(faster) >= majority(voters)
-        able = [each for each in faster if is_useful and each.disk and each.disk.can_lead and not each.disk.is_resting]
-    best = min(able, key=lambda each: (each.disk is None, each.write_seconds + each.round_trip), default=None)
+        able = [each for each in faster if is_useful and each.disk.can_lead and not each.disk.is_resting]
+    best = min(able, key=lambda each: each.write_seconds + each.round_trip, default=None)
     return best.id if best else None
 
 
@@ -141,7 +140,7 @@ class DiskWatch:
             return None
         voters = raft.configuration.voters()
         followers = [
-            Follower(peer, progress.disk, progress.window.round_trip)
+            Follower(peer, progress.disk or DiskReport(), progress.window.round_trip)
             for peer, progress in raft.progress.items()
             if peer in voters and progress.acked_round and now - progress.last_contact <= self._contact_seconds
             if progress.counted_match >= max(1, self._earlier_commit)

@@ -13,8 +13,7 @@ lose contact because of it. These rules ensure that:
 - A server requires the id only when it is committed, because every later leader has it then.
 - A server without a committed id returns the one that the peer has presented: an empty server learns it from the leader that adds
   it, and one that was down for long learns it from the present leader.
-- The leader creates the id only when all servers of the configuration have a version with cluster ids. Servers with an older
-  version are accepted until then.
+- The leader creates the id only when all servers of the configuration have connected, so it refuses none of a new cluster.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -39,7 +38,7 @@ class PeerAccess:
         """Sends a `Hello` to the server with this id, at its known address."""
         self.is_removed: Callable[[ServerId], bool] = lambda server_id: False
         """Returns whether a server was removed for good. After a forced change, such servers may have a leader of their own."""
-        self._presented: dict[ServerId, str | None] = {}
+        self._presented: dict[ServerId, str] = {}
         """Cluster id in the last `Hello` of each server."""
         self._challenges: dict[ServerId, str] = {}
         """Text that a server must send back, because it connects from an unknown address."""
@@ -55,7 +54,7 @@ class PeerAccess:
         # A server that was replaced by a new one may have had the same address.
         ids = self._addresses.find_ids(address)
 
-        def find(texts: Mapping[ServerId, str | None]) -> str:
+        def find(texts: Mapping[ServerId, str]) -> str:
             return next((text for text in map(texts.get, ids) if text), "")
 
         own = self._raft.committed_configuration.cluster_id
@@ -86,15 +85,11 @@ class PeerAccess:
             self._check_unknown_host(hello, host, hosts)
         self._presented[server_id] = hello.cluster_id
 
-    def has_cluster_ids(self, server_ids: Collection[ServerId]) -> bool:
-        """Return whether all of these servers have connected, and have a version with cluster ids."""
-        return all(self._presented.get(server_id) is not None for server_id in server_ids)
+    def have_connected(self, server_ids: Collection[ServerId]) -> bool:
+        """Return whether all of these servers have connected."""
+        return all(server_id in self._presented for server_id in server_ids)
 
     def _check_cluster_id(self, hello: Hello) -> None:
-        if hello.cluster_id is None:
-            if self._raft.configuration.cluster_id:
-                raise PeerRefused(f"server {hello.server_id} presents no cluster id: upgrade it to the version of the others")
-            return
         required = self._raft.committed_configuration.cluster_id
         if required and not hello.cluster_id:
             if self._raft.leader_id == self._raft.server_id and self._raft.configuration.get(hello.server_id) is not None:
@@ -110,15 +105,11 @@ class PeerAccess:
     def _check_unknown_host(self, hello: Hello, host: str, hosts: Collection[str]) -> None:
         """Accept a server from an unknown address if it sends back the text that it received at its known address."""
         server_id = hello.server_id
-        if hello.cluster_id is None and self._raft.configuration.get(server_id) is not None:
-            # Older versions cannot prove an address. They are accepted only until all servers are upgraded.
-            return
         if hello.proof and self._challenges.get(server_id) == hello.proof:
             del self._challenges[server_id]
             self._proven_hosts[server_id] = host
             return
-        if hello.cluster_id is not None:
-            self._challenges.setdefault(server_id, self._create_token())
-            self.send_hello(server_id)
+        self._challenges.setdefault(server_id, self._create_token())
+        self.send_hello(server_id)
         known = ", ".join(sorted(hosts))
         raise PeerRefused(f"server {server_id} must connect from {known}, or prove that it is reachable there", "advertise_addr")

@@ -22,15 +22,16 @@ class Hello(msgspec.Struct, frozen=True):
     """Datacenter. It must be the same on both servers."""
     server_id: ServerId
     snapshot: bool
-    cluster_id: str | None = None
-    """Id of the sender's cluster. Empty if it knows none yet, None if its version has no cluster ids."""
+    cluster_id: str = ""
+    """Id of the sender's cluster. Empty if it knows none yet."""
     challenge: str = ""
     """Text that the receiver must send back as `proof` to show that it receives data at its known address."""
     proof: str = ""
-    pipelining: bool = False
-    """Whether the sender of a snapshot can send chunks without waiting for their acknowledgements."""
-    receiver: str = ""
-    """Raft node for which the connection is meant, in a process with several. Empty: that of the server itself."""
+    receiver: str | None = None
+    """Raft node for which the connection is meant, in a process with several. Empty: that of the server itself.
+
+    Releases before 0.3.0 send none, and are refused: as leaders, they would not rebuild a server that has lost its log.
+    """
 
 
 class PeerRefused(Exception):

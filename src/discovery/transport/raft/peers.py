@@ -170,9 +170,7 @@ class RaftPeers:
             self._report_disconnected(server_id)
 
     def _encode_hello(self, address: Address, *, snapshot: bool) -> bytes:
-        hello = Hello(
-            FORMAT, self._cluster, self._server_id, snapshot, pipelining=snapshot, receiver=split_child_address(address)[2]
-        )
+        hello = Hello(FORMAT, self._cluster, self._server_id, snapshot, receiver=split_child_address(address)[2])
         return msgspec.msgpack.encode(self._complete_hello(hello, address))
 
     def admit(self, connection: FrameConnection, hello: Hello) -> Callable[[list[bytes]], None]:
@@ -185,7 +183,7 @@ class RaftPeers:
         self._inbound.add(connection)
         connection.close_callbacks.append(lambda: self._inbound.discard(connection))
         if hello.snapshot:
-            snapshot = InboundSnapshot(connection, hello, self._receive_snapshot)
+            snapshot = InboundSnapshot(connection, hello.server_id, self._receive_snapshot)
             connection.close_callbacks.append(snapshot.on_connection_lost)
             return snapshot.handle_frames
         connection.close_callbacks.append(lambda: self._on_peer_disconnected(hello.server_id))
@@ -310,6 +308,10 @@ class InboundConnection(FrameConnection):
             hello = msgspec.msgpack.decode(frame, type=Hello)
         except (ValueError, RecursionError) as error:
             raise PeerRefused(f"invalid hello: {error}") from None
+        if hello.receiver is None:
+            raise PeerRefused(
+                f"server {hello.server_id!r:.60} is older than 0.3.0: upgrade all servers to 0.3.0 first (docs/upgrading.md)"
+            )
         receiver = self._find_receiver(hello.receiver)
         if receiver is None:
             raise PeerRefused(f"the Raft node {hello.receiver!r:.60} does not run in this process")

@@ -4,8 +4,7 @@ After the `Hello`, the sender sends an offer with the metadata, then the chunks,
 frame with the offset that it has reached, or refuses the snapshot with a reason. The acknowledgement of the offer is greater than
 0 if the receiver has the beginning of the snapshot from an interrupted transfer, which then continues at this offset.
 
-If the `Hello` has `pipelining`, the receiver adds a zero byte to its acknowledgement of the offer. The sender then does not wait
-for the other acknowledgements, so that only TCP limits the data in flight. Release 0.2.0 does neither, and waits for each.
+The sender waits only for the first and the last acknowledgement, so that only TCP limits the data in flight.
 
     offer            0 | metadata
     chunk            1 | offset u64 | CRC-32 of the data u32 | data
@@ -25,7 +24,6 @@ from discovery.tasks import start_task
 from discovery.telemetry import fields
 
 from .frames import FrameConnection
-from .hello import Hello
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +32,6 @@ _CHECKED_HEADER: Final = struct.Struct(">BQI")
 """Header of chunk and end frames."""
 _OFFSET: Final = struct.Struct(">Q")
 _MAX_CHUNK_BYTES: Final = 1 << 20
-_PIPELINING: Final = b"\x00"
 _MAX_QUEUED_BYTES: Final = 4 << 20
 """Received bytes that may wait until they are stored."""
 _IDLE_TIMEOUT_SECONDS: Final = 120.0
@@ -78,7 +75,6 @@ class OutboundSnapshot(FrameConnection):
         self._expected: deque[int | None] = deque()
         """Offsets that the acknowledgements of the sent frames must have. None: any, for the offer."""
         self._acknowledged = 0
-        self._is_pipelining = False
         self._error: Exception | None = None
         self._progress = asyncio.Event()
 
@@ -95,7 +91,7 @@ class OutboundSnapshot(FrameConnection):
                 checksum = zlib.crc32(data, checksum)
                 header = _CHECKED_HEADER.pack(_CHUNK, offset, zlib.crc32(data))
                 offset += len(data)
-                await self._send_frame(header + data, offset, waits=not self._is_pipelining)
+                await self._send_frame(header + data, offset, waits=False)
         await self._send_frame(_CHECKED_HEADER.pack(_END, position, checksum), position, waits=True)
 
     async def _send_frame(self, frame: bytes, expected_offset: int | None, *, waits: bool) -> None:
@@ -123,9 +119,7 @@ class OutboundSnapshot(FrameConnection):
         if len(frame) < _OFFSET.size or not self._expected:
             raise ConnectionAbortedError("invalid acknowledgement of a snapshot frame")
         offset, reason, expected = _OFFSET.unpack_from(frame)[0], frame[_OFFSET.size :], self._expected[0]
-        if reason == _PIPELINING:
-            self._is_pipelining = True
-        elif reason:
+        if reason:
             raise SnapshotRefused(reason.decode(errors="replace"))
         if expected not in (None, offset):
             raise ConnectionAbortedError(f"expected the acknowledgement of offset {expected}, got {offset}")
@@ -145,10 +139,9 @@ class OutboundSnapshot(FrameConnection):
 class InboundSnapshot:
     """Receiver of a snapshot, on a connection whose `Hello` announced one."""
 
-    def __init__(self, connection: FrameConnection, hello: Hello, receive_snapshot: ReceiveSnapshot) -> None:
+    def __init__(self, connection: FrameConnection, sender: str, receive_snapshot: ReceiveSnapshot) -> None:
         self._connection = connection
-        self._sender = hello.server_id
-        self._offers_pipelining = hello.pipelining
+        self._sender = sender
         self._receive_snapshot = receive_snapshot
         self._sink: SnapshotSink | None = None
         self._offset = 0
@@ -185,7 +178,7 @@ class InboundSnapshot:
             self._queued_bytes -= len(frame) + _CHECKED_HEADER.size
             try:
                 await self._handle_frame(frame)
-                reason = _PIPELINING if self._offers_pipelining and frame[0] == _OFFER else b""
+                reason = b""
             except Exception as error:
                 reason = self._refuse(str(error) or type(error).__name__)
             if not self._connection.closing:

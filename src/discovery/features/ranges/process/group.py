@@ -197,9 +197,7 @@ class RunningReplica:
             if feature.key_reads:
                 import_module(f"{feature.package}.rpc").install_key_reads(group)
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
-        self._duties.add(
-            ClusterIdCreator(replica=replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=log).run
-        )
+        self._duties.add(ClusterIdCreator(replica=replica, have_connected=self.raft_node.peer_access.have_connected, log=log).run)
         parts.attach(group, self._duties, host.limits, failed)
 
     def start(self) -> None:
