@@ -119,7 +119,7 @@ def test_example_has_snapshots_that_differ() -> None:
     assert encode_snapshot(apply(SHARED_MAP)) != encode_snapshot(reload(apply(SHARED_MAP)))
 
 
-def test_digests_ignore_what_the_previous_release_has_dropped() -> None:
+def test_digests_ignore_what_an_earlier_release_has_dropped() -> None:
     def create_log(**fields: Any) -> list[c.Command]:
         return [registration("n1", checks=[replace(check("c"), **fields)])]
 

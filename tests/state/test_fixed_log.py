@@ -1,7 +1,7 @@
 """Fixed logs with every type of command always give the same bytes, as blocks and as snapshots.
 
-The digests are from before features had their own schemas. Change them only as docs/changing-formats.md says. `LOG` keeps the
-commands that features had then. Newer ones are in `FIXED_LOGS` of their feature (`tests/features/cases.py`).
+Change the digests only as docs/changing-formats.md says. `LOG` keeps the commands that features had before they got their own
+schemas. Newer ones are in `FIXED_LOGS` of their feature (`tests/features/cases.py`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,9 +27,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "7bfc738be57a88d265de7f1e805a0400c9e2a5ec674b4030b894ff26e08dad44"
-SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
-SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
+BLOCKS = "d7816d521010669127579ca5cd948899141f840acafd6812fb98de32497ee301"
+SNAPSHOT = "562cf59e2c76a4b721bb1f2015e2ec4029bb560029bbd6026374e06e3eb262e8"
+SNAPSHOT_AFTER_RESTORE = "8d5736d366aaeba548903c3b1b67292ab083f20b8e78ef5a3e72a6b3a9813abb"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')

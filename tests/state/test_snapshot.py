@@ -410,7 +410,7 @@ def test_invalid_restore_is_refused_without_changes() -> None:
         assert harness.apply(command) is None
 
 
-def test_restore_continues_from_a_snapshot_of_the_previous_release() -> None:
+def test_restore_continues_from_a_snapshot_of_release_0_2_0() -> None:
     source = encode_snapshot(create_full_store().store)
     first, *rest = restore_commands(source, len(source) // 3)
     rows = frame(14, [{"restore_id": first.restore_id, "data": first.data}])

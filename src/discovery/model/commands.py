@@ -15,7 +15,7 @@ import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .authors import Author
-from .records import AutopilotConfig, Coordinate, to_stored_check
+from .records import AutopilotConfig, Coordinate
 from .replication import Origin
 from .requests import (
     DeregisterRequest,
@@ -101,7 +101,7 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
     data: bytes
     last: bool = False
     unix_seconds: float = 0.0
-    """The leader's time at the last chunk. Only features that release 0.2.0 lacks may depend on it."""
+    """The leader's time at the last chunk. 0 in entries of release 0.2.0, which a log may still have."""
 
 
 class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
@@ -194,13 +194,9 @@ _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 _registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=convert_field)
 
 
-def _with_stored_checks(request: RegisterRequest) -> RegisterRequest:
-    return msgspec.structs.replace(request, checks=list(map(to_stored_check, request.checks))) if request.checks else request
-
-
 def encode_registration(request: RegisterRequest) -> msgspec.Raw:
     """Encode a registration for `RegisterMany`."""
-    return msgspec.Raw(_encoder.encode(_with_stored_checks(request)))
+    return msgspec.Raw(_encoder.encode(request))
 
 
 def decode_registration(encoded: msgspec.Raw) -> RegisterRequest:
@@ -214,8 +210,6 @@ def encode_command(command: Command) -> bytes:
         buffer = bytearray()
         _encoder.encode_into(command, buffer)
         return bytes(buffer)
-    if type(command) is Register:
-        command = Register(_with_stored_checks(command.request), command.time, command.author)
     return _encoder.encode(command)
 
 

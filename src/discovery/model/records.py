@@ -362,27 +362,11 @@ class HealthCheck(Record, frozen=True):
     timeout: str = ""
 
 
-_UntimedCheck = msgspec.defstruct(
-    "_UntimedCheck",
-    [(field.name, Any, msgspec.field(default=field.default)) for field in msgspec.structs.fields(HealthCheck)[:-2]],
-    bases=(Record,),
-    frozen=True,
-)
-
-
-def to_stored_check(check: HealthCheck) -> Any:
-    """Return what the log and snapshots encode. A check without interval and timeout gets the same bytes as in release 0.2.0.
-
-    msgspec writes a longer header for a struct with more than 15 fields, even if some of them are omitted.
-    """
-    return check if check.interval or check.timeout else _UntimedCheck(*msgspec.structs.astuple(check)[:-2])
-
-
 def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal apart from `interval` and `timeout`, as Consul compares them.
 
-    Servers of release 0.2.0 and of Consul 1.8 drop these fields. They must arrive at the same indexes as other servers, and
-    agents must not send them the check again and again.
+    Servers of Consul 1.8 drop these fields, and agents must not send them the check again and again. One of our servers may
+    lack them too (`state.digest`), and must arrive at the same indexes as the others.
     """
     if (check.interval, check.timeout) != (other.interval, other.timeout):
         other = msgspec.structs.replace(other, interval=check.interval, timeout=check.timeout)

@@ -48,8 +48,6 @@ from .tables import Changes, Steps, Table, Topics, with_shared_index
 NODES: Final = ("nodes",)
 SERVICES: Final = ("services",)
 """Topic of all service instances."""
-SERVICE_NAMES: Final = ("service-names",)
-"""Topic that only release 0.2.0 reads. It is a part of the snapshots."""
 CHECKS: Final = ("checks",)
 
 _STANDARD_STATUSES: Final = frozenset({PASSING, WARNING, CRITICAL})
@@ -174,12 +172,6 @@ class Catalog:
     def destroy_ended_sessions(self) -> Steps[None]:
         """Destroy the sessions whose checks became critical or were removed. Call it after each operation that changes checks."""
         return self._sessions.destroy_ended()
-
-    def finish_command(self) -> None:
-        """Touch `SERVICE_NAMES` if the whole command changed it. A name that was removed and added again does not count."""
-        if self.services.changed_names:
-            self.services.changed_names.clear()
-            self._topics.touch(SERVICE_NAMES)
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
@@ -425,7 +417,6 @@ class Catalog:
         for node_name, service in services:
             node = fold(self.require_node(node_name).node)
             self.services.load({(node, fold(service.id)): with_shared_index(self._intern_service(service, None))})
-        self.services.changed_names.clear()
 
     def load_checks(self, checks: Iterable[HealthCheck]) -> None:
         """Load checks. Raises `ValueError` if a node is missing."""

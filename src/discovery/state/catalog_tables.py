@@ -61,8 +61,6 @@ class ServiceTable(Table[Key, NodeService]):
         """Proxies by the folded names of their upstreams."""
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The tag None counts all instances of the name."""
-        self.changed_names: dict[tuple[str, str | None], int] = {}
-        """Names and tags that the current command added (1) or removed (-1). Opposite changes cancel out."""
         super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
@@ -91,14 +89,8 @@ class ServiceTable(Table[Key, NodeService]):
                 counts[tag] = count
             else:
                 del counts[tag]
-            if count == max(change, 0):
-                self._record_name_change((name, tag), change)
         if not counts:
             del self.tag_counts[name]
-
-    def _record_name_change(self, name_and_tag: tuple[str, str | None], change: int) -> None:
-        if self.changed_names.pop(name_and_tag, 0) != -change:
-            self.changed_names[name_and_tag] = change
 
 
 def _connect_names(_key: Key, service: NodeService) -> tuple[str, ...]:

@@ -24,7 +24,6 @@ from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFor
 from discovery.model.feature import Schema
 from discovery.model.records import (
     DirEntry,
-    to_stored_check,
 )
 from discovery.model.snapshot_rows import RestoreRow
 
@@ -124,7 +123,7 @@ class Snapshot:
         for number, (name, _) in self._schema.sections.items():
             for rows in divide_rows(self.rows(name)):
                 count += len(rows)
-                yield _encode_frame(number, list(map(to_stored_check, rows)) if name == "checks" else rows)
+                yield _encode_frame(number, rows)
         yield _encode_frame(_FOOTER, Footer(count))
 
 

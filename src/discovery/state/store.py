@@ -239,7 +239,6 @@ class StateStore:
                     results.append(result)
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
-                    self.catalog.finish_command()
                     yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, changes.author)
                     if type(command) not in _WITHOUT_OBJECTS and (
                         yield from feed.add_objects(self.index, changes.journal, changes.author)
@@ -263,7 +262,7 @@ class StateStore:
         yield from self._fire_watches()
 
     def recover(self) -> Iterator[None]:
-        """Apply the log entry of a recovery without a majority, in steps. It takes no state index, as in release 0.2.0."""
+        """Apply the log entry of a recovery without a majority, in steps. It takes no state index."""
         for state in list(self._database.features.values()):
             yield from state.recover()
 
