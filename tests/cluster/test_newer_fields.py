@@ -150,7 +150,7 @@ def test_interval_and_timeout_of_a_check_reach_the_catalog(agent: Agent) -> None
 
 
 def test_another_interval_alone_does_not_change_a_check(agent: Agent) -> None:
-    """Servers of release 0.2.0 do not see this difference, and all servers must have the same indexes."""
+    """A server may have lost these fields with an earlier release, and all servers must have the same indexes."""
     versions = []
     for interval in ("", "10s"):
         register_in_catalog(agent, "same-index", Check={"Name": "c", "Interval": interval})

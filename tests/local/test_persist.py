@@ -290,7 +290,6 @@ def test_newer_consul_directory_keeps_ttl_result_and_deregistration(tmp_path: Pa
     async def scenario() -> None:
         local = start_local_state(tmp_path, WallClock())
         assert (local.checks()["h"].status, local.checks()["h"].output) == ("passing", "fine")
-        # Release 0.2.0 finds only these names.
         assert {f"services/{file_name('web')}", f"checks/state/{file_name('h')}"} < set(read_files(tmp_path))
         local.remove_service("web")
         await local.close()

@@ -3,8 +3,8 @@
 The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`,
 `tags` and `defaults` and the fields `check_ids` and `refused` are additions.
 
-Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file,
-which release 0.2.0 finds too. Those releases of Consul rename them back.
+Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
+Those releases of Consul rename them back.
 
 Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
 disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.

@@ -48,7 +48,7 @@ class PatternBudget:
 def compile_pattern(pattern: str, *, ignore_case: bool = False, is_stored: bool = False) -> Any:
     """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`.
 
-    Set `is_stored` for patterns in the log or the state. Release 0.2.0 accepts larger ones, and all servers must decide alike.
+    Set `is_stored` for patterns in the log or the state. Release 0.2.0 stored larger ones, and all servers must decide alike.
     """
     import re2
 

@@ -160,10 +160,7 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """For `Health.ServiceNodes`, from Consul's agents after 1.16. 1: no instances with a critical check. 2: only passing ones."""
 
     def list_required_tags(self) -> list[str]:
-        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`.
-
-        Release 0.2.0 sends its first tag in `service_tag` too. Consul's servers then ignore the list.
-        """
+        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
         if not self.tag_filter:
             return []
         return list(self.service_tags) if self.service_tags else [self.service_tag]
@@ -727,7 +724,7 @@ class DelaysReply(Record, frozen=True, kw_only=True):
 
 
 class ReadIndexRequest(Record, frozen=True, kw_only=True):
-    """Id and current term of a follower that has consistent reads. Release 0.2.0 sends neither."""
+    """Id and current term of a follower that has consistent reads."""
 
     follower: str = ""
     term: int = 0

@@ -571,7 +571,7 @@ def _is_valid_state(row: tuple[int, str, int, int, int, int] | None) -> bool:
 
 
 def _write_meta(database: sqlite3.Connection, key: str, value: bytes) -> None:
-    # Other values get no checksum, because release 0.2.0 would change them without it.
+    # Other values get no checksum, because the previous release would change them without it.
     rows = [(key, value), (key + CHECKSUM_SUFFIX, compute_meta_crc(value))] if key in (OWNER, _FORMAT) else [(key, value)]
     database.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", rows)
 

@@ -230,7 +230,7 @@ async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProto
     except ssl.SSLError as error:
         raise HandshakeRefused(*describe_tls_error(error, verified_by="verify_incoming")) from None
     except ConnectionResetError:
-        # Release 0.2.0 sends no alert.
+        # Not every program sends an alert.
         raise ConnectionResetError("closed by the peer, which may not trust this agent's certificate; read its log") from None
 
 

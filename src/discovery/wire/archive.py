@@ -28,8 +28,8 @@ VERSION: Final = 1
 OWN_VERSION: Final = -1
 """Version of the archives that our servers write.
 
-Consul checks the version before it replaces its state, and would end at our `state.bin` otherwise. Release 0.2.0 refuses only
-higher ones. With 0, Consul would first cancel its unfinished writes.
+Consul checks the version before it replaces its state, and would end at our `state.bin` otherwise. With 0, Consul would
+first cancel its unfinished writes.
 """
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024

@@ -39,7 +39,7 @@ EMPTY_BODY: Final = b"\x80"
 class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a request. The client chooses `seq`. `service_method` has the form `Service.Method`.
 
-    Servers with etcd's API send `cluster_id` to each other. Consul and release 0.2.0 neither send nor read it.
+    Servers with etcd's API send `cluster_id` to each other. Consul neither sends nor reads it.
     """
 
     seq: int = msgspec.field(name="Seq")
@@ -51,7 +51,7 @@ class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
 class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded.
 
-    `status` is the HTTP status of an error (`is_client_status`). Consul and release 0.2.0 neither send nor read it.
+    `status` is the HTTP status of an error (`is_client_status`). Consul neither sends nor reads it.
     """
 
     error: str = msgspec.field(name="Error")

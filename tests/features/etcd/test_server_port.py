@@ -205,14 +205,12 @@ async def test_gossip_takes_no_vote_from_a_member(tmp_path: Path) -> None:
         assert len((await cluster.leader()).voters()) == 3
 
 
-async def test_client_certificates_close_the_port_only_after_an_upgrade(tmp_path: Path) -> None:
+async def test_client_certificates_close_the_port(tmp_path: Path) -> None:
     async with start_cluster(tmp_path) as cluster:
         cluster.agent_options = replace(cluster.agent_options, etcd=Etcd(enabled=True, trusted_ca_file="ca.pem"))
-        upgraded, previous = cluster.add_node(expect=2), cluster.add_node(expect=2)
-        previous.tags[CAPABILITIES_TAG] = ""
-        await asyncio.gather(upgraded.start(), previous.start())
+        first, second = cluster.add_node(expect=2), cluster.add_node(expect=2)
+        # Gossip needs no cluster id, so a forged tag must not open the port.
+        second.tags[CAPABILITIES_TAG] = ""
+        await asyncio.gather(first.start(), second.start())
         await cluster.wait_for_reconciliation()
-        assert await call_plainly(upgraded, methods.CATALOG_LIST_NODES) == ""
-        previous.tags.clear()
-        cluster.pool.put(previous.member())
-        assert REFUSAL in await call_plainly(upgraded, methods.CATALOG_LIST_NODES)
+        assert REFUSAL in await call_plainly(first, methods.CATALOG_LIST_NODES)

@@ -25,7 +25,6 @@ NOT_FOR_SERVERS: Final = {
         (f"QueryOptions.{name}" for name in ("use_cache", "max_age", "must_revalidate", "stale_if_error", "max_stale_duration")),
         "the agent that sends the request applies it",
     ),
-    "DiscoveryChainRequest.has_newer_format": "for servers of release 0.2.0",
     "BootstrapTokensRequest.bootstrap_secret": "the server of the test has had its bootstrap, and refuses the request before",
     "CaConfigurationRequest.op": "Consul's servers overwrite it",
     **dict.fromkeys(("KeyringRequest.key", "KeyringRequest.relay_factor"), "the gossip pool reads it, which is simulated here"),

@@ -151,18 +151,6 @@ async def test_longest_values_travel_alone() -> None:
         assert sorted(peers.calls) == [1, 1, 1, 5]
 
 
-async def test_server_that_refuses_reads_still_gets_writes_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.2.0 does so."""
-    monkeypatch.setattr(KVS_GET, "batched", False)
-    async with connect() as peers:
-        for calls in ([1, 1, 1, 2], [1, 1, 1]):
-            assert await peers.read(*[KeyRequest(key="1")] * 3) == [1, 1, 1]
-            assert sorted(peers.calls) == calls
-            peers.calls.clear()
-        assert await peers.write(b"a", b"b") == [True, True]
-        assert peers.calls == [2]
-
-
 async def test_batch_with_a_blocking_query_is_refused() -> None:
     async with connect() as peers:
         outcomes = await peers.client.call_many(peers.address, KVS_GET, [KeyRequest(key="1", min_query_index=1)] * 2)

@@ -206,8 +206,6 @@ class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
     override_mesh_gateway: MeshGateway = always(MeshGateway)
     override_protocol: str = always(str)
     override_connect_timeout: int = always(int)
-    has_newer_format: bool = False
-    """Read only by servers of release 0.2.0, which otherwise reply in the format of Consul 1.8."""
 
 
 class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
@@ -411,7 +409,7 @@ class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
 
 
 class VaultCaChange(CaChange, tag=20, frozen=True):
-    """Change to an authority whose keys are in Vault. A server of release 0.2.0 would replace its root by one of its own."""
+    """Change to an authority whose keys are in Vault. It differs from `CaChange` only in needing a capability."""
 
 
 class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):

@@ -290,7 +290,6 @@ class ServerReport(Record, frozen=True, kw_only=True):
     replication: ReplicationReport | None = None
     """Only the leader of a secondary datacenter has one."""
     load: ServerLoad | None = None
-    """Older servers have none."""
 
 
 class ServerReportsRequest(QueryOptions, frozen=True, kw_only=True):

@@ -75,7 +75,7 @@ async def list_all(context: RequestContext) -> Reply:
     reply = await context.call(methods.ACL_TOKEN_LIST, request)
     tokens = reply.tokens or []
     if name := request.service_name:
-        # Older servers ignore this field.
+        # Older servers of Consul ignore this field.
         tokens = [token async for batch in in_batches(tokens) for token in batch if has_service_identity(token, name)]
     return await context.query_reply(tokens, reply)
 

@@ -80,7 +80,7 @@ def _validate_session(ttl_min: Duration, request: r.SessionRequest) -> c.Session
         if not request.session.id:
             raise InvalidRequest("Must provide ID")
         if not is_uuid(request.session.id):
-            # No such session exists, which is no error. Servers of release 0.2.0 would refuse this ID in the log.
+            # No such session exists, which is no error. The state would refuse this ID.
             request = replace(request, session=Session(id=str(uuid.UUID(int=0))))
         return c.SessionChange(replace(request, token=""))
     if request.op != "create":

@@ -168,9 +168,7 @@ async def _resolve_service(call: _Call) -> bytes:
 
 
 async def _get_chain(call: _Call) -> Any:
-    request = await call.read()
-    is_before_partitions = b"EvaluateInNamespace" in call.body and b"EvaluateInPartition" not in call.body
-    reply = await call.execute("DiscoveryChain.Get", {**request, "HasNewerFormat": not is_before_partitions})
+    reply = await call.execute("DiscoveryChain.Get", await call.read())
     for node in reply["Chain"]["Nodes"].values():
         for split in node.get("Splits", ()):
             # Consul's agents use the definition without checking that it exists.

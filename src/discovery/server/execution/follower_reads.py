@@ -94,6 +94,6 @@ class FollowerReads:
                     async with asyncio.timeout(_TIMEOUT_SECONDS + runtime.monotonic() - started):
                         await replica.wait_until_applied(index)
             except (DiscoveryError, TimeoutError):
-                # The forwarded read reports the error if it remains. A leader of release 0.2.0 returns a bare index.
+                # The forwarded read reports the error if it remains.
                 return False
             return True

@@ -4,7 +4,7 @@ A blocking query on each list of the primary datacenter reports changes. Each ro
 content, because a restore brings back old indexes. Deletions come first, so no write that fails can hold back a revocation.
 
 The primary datacenter owns all names and secrets: an object that has the name or the secret of a new copy loses it. Each step
-leaves a state from which any later round can continue, and uses only commands that release 0.2.0 applies in the same way.
+leaves a state from which any later round can continue.
 """
 
 import asyncio

@@ -4,7 +4,7 @@ A cluster is recognized by marks in its state (`Origin`). They return with a bac
 stores the marks of the primary one. After a promotion it presents them as its own, if it has copied everything once. There are
 three kinds:
 
-- The time at which the anonymous token was created. Consul and release 0.2.0 have it too, and so do their backups.
+- The time at which the anonymous token was created. Consul has it too, and so does every backup.
 - Without ACLs, a hash of the id of the Raft cluster, stored when a secondary datacenter first asks.
 - The trust domain of the mesh. It counts only if one side has no other mark, because the configuration can set it.
 """
@@ -194,7 +194,7 @@ class Primary:
     async def _is_same_origin(self, known: list[str], found: list[str]) -> bool:
         if found and any(not mark.startswith(_DOMAIN) for mark in known):
             return not set(known).isdisjoint(found)
-        # This is the first contact, or the primary datacenter has an older release without ACLs, which offers only its roots.
+        # This is the first contact, or the primary datacenter runs Consul without ACLs, which offers only its roots.
         if self.trust_domains is None or not (copied := self.trust_domains.get_copied()):
             return True
         domain = await self.trust_domains.fetch()
@@ -203,7 +203,7 @@ class Primary:
     async def _add_marks(self, known: list[str], found: list[str]) -> None:
         async with self._change_lock:
             await self._replica.finish_entry()
-            # Servers of release 0.2.0 in this datacenter must not stop the replication. The next check tries again.
+            # A refusal, such as for a full disk, must not stop the replication. The next check tries again.
             with suppress(RequestFailed):
                 stored = self._store.origin.get()
                 if self._list_known_marks() == known and not set(found) <= set(stored.marks):

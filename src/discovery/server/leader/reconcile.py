@@ -71,7 +71,7 @@ _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
 """Seconds for which a member that returns stays critical if its agent does not report a sync."""
 _SILENT_SYNC_WAIT: Final = 8.0
-"""The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
+"""The same for Consul's agents, which never report one. They sync within 3 s of finding a server."""
 _JOIN_WAIT: Final = 30.0
 """Seconds for which a node without a member stays healthy, so that a server can follow a restart of the others."""
 _RESTART_WAIT: Final = 30.0

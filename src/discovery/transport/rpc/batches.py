@@ -6,8 +6,7 @@ request to it, however few it has. The server executes each like a call of its o
 Reads of keys share a batch only if they ask for the same consistency, so that they wait for the same things. A read that would
 delay the others or make the reply too long gets the outcome `SendAlone`.
 
-Consul's servers do not know the method for batches, and those of release 0.2.0 know it only for writes. After they have refused
-it, they get single calls.
+Consul's servers do not know the method for batches. After they have refused it, they get single calls.
 """
 
 import asyncio
@@ -61,7 +60,7 @@ class BatchRequest(Record, frozen=True):
 class BatchReply(Record, frozen=True):
     """Encoded reply to each request, and the text of its error. One of the two is empty.
 
-    `statuses` has the `ReplyHeader.status` of each request. Older servers do not send it.
+    `statuses` has the `ReplyHeader.status` of each request, or is None if all have succeeded.
     """
 
     bodies: list[bytes] = always(new_list)
@@ -114,8 +113,8 @@ class BatchClient:
         self._timeout = timeout
         self._open: dict[_BatchKey, _Batch] = {}
         """Batches that take further requests."""
-        self._refused_until: dict[tuple[str, bool], float] = {}
-        """Times by address and `Method.write`."""
+        self._refused_until: dict[str, float] = {}
+        """Times by address."""
         self._is_reading = False
         """Whether a read that has not waited for a batch is in progress."""
         self._tasks = BackgroundTasks()
@@ -185,7 +184,7 @@ class BatchClient:
     async def _send_together(self, address: str, method: Method[Any, Any], bodies: list[bytes]) -> Sequence[object] | None:
         """Return the outcome of each request. None: the server has executed nothing, and needs single calls."""
         now = asyncio.get_running_loop().time()
-        if now < self._refused_until.get((address, method.write), now):
+        if now < self._refused_until.get(address, now):
             return None
         try:
             reply = await self._pool.call(address, BATCH, BatchRequest(method, bodies), self._timeout)
@@ -194,7 +193,7 @@ class BatchClient:
             return [error] * len(bodies)
         except RpcError as error:
             if error.text.startswith(_UNKNOWN_METHOD):
-                self._refused_until[address, method.write] = now + _REFUSAL_SECONDS
+                self._refused_until[address] = now + _REFUSAL_SECONDS
             return None if error.text.startswith((_UNKNOWN_METHOD, _MALFORMED)) else [error] * len(bodies)
 
 

@@ -350,7 +350,7 @@ class Forwarder(_Sender):
         index AND the `cursor` of the last update. The first update comes at once, also if nothing has changed. Each heartbeat
         of the server yields an update without changes, which has its contact with the leader (of the local datacenter).
 
-        Raises `DiscoveryError` at the end: `is_unknown_method` for an older server, `ViewInvalid`, or status 403 for a refused
+        Raises `DiscoveryError` at the end: `is_unknown_method` for a Consul server, `ViewInvalid`, or status 403 for a refused
         token. The first update of the next subscription makes the instances valid again, so resuming is safe after each error.
         If the server has failed, the next subscription uses another one. The caller must pause between its attempts.
         """

@@ -467,7 +467,7 @@ class _MultiplexedCalls(MultiplexedConnection):
         self._probe_stream = self._probe_ping = -1
 
     async def is_consul(self) -> bool:
-        """Return whether the client is Consul. Its reads can equal those of release 0.2.0 in every byte.
+        """Return whether the client is Consul. Its reads can equal those of our agents in every byte.
 
         The first call opens a stream to the client, and sends a ping. Our agents reset the stream before they respond to the
         ping. Consul leaves it in its backlog.

@@ -144,7 +144,7 @@ async def restore_snapshot(
         if not connection.closing and connection.transport.can_write_eof():
             connection.transport.write_eof()
         elif is_consul and not (connection.closing or connection.has_replied):
-            # Consul reads until the end of the data. Servers of our release 0.2.0 would close the connection instead.
+            # Consul reads until the end of the data. Our servers need no end, and it would hide their keepalives.
             await connection.end_tls_output()
         await _read_reply(connection, address, reply_timeout)
     finally:

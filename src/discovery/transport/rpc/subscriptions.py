@@ -2,7 +2,7 @@
 
 Both methods are calls (`wire/msgpack_rpc.py`) with many replies. Each uses its own yamux stream, and all its replies have the
 usual header with the `Seq` of the request. A reply with an error is the last one. The client ends a call by resetting the stream.
-It must extend the window of the stream as it reads. Older servers reply with "can't find method".
+It must extend the window of the stream as it reads. Consul's servers reply with "can't find method".
 
 `Health.Subscribe` takes a `SubscribeRequest`, and replies with `ServiceUpdate`s:
 

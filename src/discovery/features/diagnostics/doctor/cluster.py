@@ -56,7 +56,7 @@ def _check_releases(target: Target) -> Findings:
             names.setdefault(get_build(member) or "unknown", []).append(member["Name"])
     if len(names) > 1:
         releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
-        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is Consul, or discovery up to 0.2.0."
+        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is Consul, or discovery before 0.3.0."
         yield Finding(Level.WARNING, f"The members run different releases: {releases}.", action)
 
 
@@ -118,7 +118,7 @@ def _check_health(health: dict[str, Any]) -> Findings:
 
 
 def _read_if_supported(target: Target, path: str) -> Any:
-    """Return a response, or None from agents and servers of an earlier release."""
+    """Return a response, or None from Consul and from earlier releases."""
     try:
         return target.client.get(path).json()
     except StatusError as error:

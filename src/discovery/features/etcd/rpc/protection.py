@@ -9,7 +9,6 @@ from typing import Final
 
 from discovery.acl.identity import PermissionDenied
 from discovery.features.etcd.schema import (
-    ETCD,
     ETCD_GOSSIP_KEY,
     ETCD_MEMBER,
     EtcdLeasesRequest,
@@ -23,7 +22,7 @@ from discovery.features.etcd.state.roster import derive_id
 from discovery.model import methods
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import ServerId
-from discovery.model.server_members import ServerMember, find_servers
+from discovery.model.server_members import ServerMember
 from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
 from discovery.server.replication.address_proofs import is_signed
@@ -62,24 +61,16 @@ class EtcdProtection:
         self._etcd = server.agent_options.etcd
         self._replica = server.replica
         self._store = server.store
-        self._members = server.members
 
     def find_restriction(self) -> Restriction | None:
         """Return the rule for callers of the server port, or None if they need no cluster id."""
-        if not self._is_guarding() or self._awaits_upgrade():
+        if not self._is_guarding():
             return None
         replica = self._replica
         if self._is_protected() and replica.configuration.cluster_id:
             return _CLOSED
         is_current = self._backend.has_caught_up and not (replica.is_frozen or replica.apply_failure)
         return None if is_current else _UNDECIDED
-
-    def _awaits_upgrade(self) -> bool:
-        """Return whether the API cannot be used yet, because of a server of release 0.2.0. That presents no cluster id."""
-        if self._store.feature(EtcdState).store is not None or self._replica.is_unreplayed:
-            return False
-        peers, servers = self._replica.configuration.ids(), find_servers(self._members(), self._options.datacenter)
-        return any(server.id in peers and ETCD.name not in server.capabilities for server in servers)
 
     def require_server(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> None:
         """Refuse a forwarded call of a caller without the cluster id. Raises `NoLeader`, so that a new server tries again."""

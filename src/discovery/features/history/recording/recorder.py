@@ -149,7 +149,7 @@ class Recorder:
                 raise _NewErasure
 
     async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
-        """Return None while an older server prevents erasures."""
+        """Return None while a server of Consul prevents erasures."""
         try:
             return await self._report(ErasuresRequest(prefixes=self._options.kv_prefixes, digest=digest, max_query_time=wait_ns))
         except DiscoveryError as error:

@@ -1,8 +1,8 @@
 """Stored list of roots, and the list that clients see.
 
 The active row is always the certificate that signs. In a secondary datacenter this is the intermediate certificate, and the
-roots of the primary datacenter are inactive rows. So a server of release 0.2.0, which knows no intermediates, still signs valid
-certificates after a rollback. With Vault, the primary datacenter has such rows too. Times are nanoseconds since 1970.
+roots of the primary datacenter are inactive rows. With Vault, the primary datacenter has such rows too.
+Times are nanoseconds since 1970.
 """
 
 from collections.abc import Iterable, Sequence

@@ -76,7 +76,6 @@ async def _read_chain(context: RequestContext, overrides: ChainOverrides) -> Rep
         override_mesh_gateway=overrides.override_mesh_gateway,
         override_protocol=overrides.override_protocol,
         override_connect_timeout=int(overrides.override_connect_timeout or 0),
-        has_newer_format=True,
         **context.query_options(),
     )
     result = await read_cached(context, DISCOVERY_CHAIN_GET, request)

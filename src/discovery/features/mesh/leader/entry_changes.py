@@ -1,8 +1,8 @@
 """Comparison of the configuration entries and intentions of a secondary datacenter with those of the primary one.
 
-The store checks each write against the other entries, and release 0.2.0 must be able to replay the log, so a copy cannot skip
-the checks. `plan_changes` therefore searches for writes that pass them, on a store of its own. If no order of the changes does,
-it deletes the entries of the connected services and writes them again, within one log entry.
+The store checks each write against the other entries, and the previous release must be able to replay the log, so a copy cannot
+skip the checks. `plan_changes` therefore searches for writes that pass them, on a store of its own. If no order of the changes
+does, it deletes the entries of the connected services and writes them again, within one log entry.
 """
 
 import random

@@ -118,7 +118,6 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
         evaluate_in_datacenter=overrides.datacenter,
         override_protocol=overrides.protocol,
         override_connect_timeout=overrides.connect_timeout_ms * 10**6,
-        has_newer_format=True,
         **caller.build_options(index),
     )
     reply = await caller.delegate.call(DISCOVERY_CHAIN_GET, request)
