@@ -26,6 +26,9 @@ from tests.state.test_snapshot import HEADER, frame
 from . import formats
 from .releases import Release
 
+UNREAD_FIELDS = {"DiscoveryChainRequest": {"HasNewerFormat"}}
+"""Removed fields that the previous release has, but does not read."""
+
 
 @pytest.fixture(scope="module")
 def old(previous: Release) -> dict[str, Any]:
@@ -53,7 +56,8 @@ def test_released_capabilities_are_still_announced(old: dict[str, Any]) -> None:
 def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[str, Any]) -> None:
     for name in old["structs"].keys() & new["structs"].keys():
         before, after = old["structs"][name], new["structs"][name]
-        assert not before.keys() - after.keys(), f"fields of {name} were removed, renamed or moved"
+        removed = before.keys() - after.keys()
+        assert removed == UNREAD_FIELDS.get(name, set()), f"fields of {name} were removed, renamed or moved"
         assert not [field for field in after if after[field] and not before.get(field)], f"fields of {name} need a default"
 
 
