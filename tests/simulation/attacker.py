@@ -46,7 +46,7 @@ class Attacker:
         """Send forged messages and snapshots to a server. None of them may be accepted."""
         rng = self._cluster.rng
         target = rng.choice(list(self._cluster.nodes.values()))
-        if not target.up or target.runs_old_version:
+        if not target.up:
             return
         names = [name for name in self._cluster.nodes if name != target.name]
         for _ in range(rng.randint(1, 10)):

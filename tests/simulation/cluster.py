@@ -155,9 +155,7 @@ class SimulatedCluster:
         self.fault_free = True
         self.network.heal()
         for node in self.nodes.values():
-            if node.up and node.runs_old_version:
-                node.crash()
-            node.upgrade()
+            node.may_create_cluster_id = True
             if not node.up:
                 node.start()
         last_fault = max(max(node.paused_until, node.disk_stuck_until) for node in self.nodes.values())

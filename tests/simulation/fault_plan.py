@@ -36,7 +36,7 @@ class FaultPlan:
     """Parameters of one simulated cluster. Times are in seconds, `loss` and `duplication` are probabilities.
 
     `batch_delay` is the time for which a server collects requests for one log entry. `faults` contains the kinds of injected
-    faults. With `upgrade`, all servers begin with an older version.
+    faults. With `late_cluster_id`, no server creates the cluster id before a restart, so that this happens during faults.
 
     `slow_network` is the time of a round trip and `slow_disk` that of an fsync, as a share of the election timeout. They are 0
     for a fast network or disk, and apply also in the phase without faults. With `varying_delays`, they are only upper limits.
@@ -61,7 +61,7 @@ class FaultPlan:
     trailing: int
     faults: tuple[str, ...]
     fault_interval: float
-    upgrade: bool
+    late_cluster_id: bool
     options: Options
     slow_network: float
     slow_disk: float
@@ -96,7 +96,7 @@ class FaultPlan:
             trailing=rng.choice((0, 1, 10)),
             faults=tuple(kind for kind in FAULT_KINDS if rng.random() < 0.6) or ("crash",),
             fault_interval=rng.choice((0.3, 0.8, 2.0)),
-            upgrade=rng.random() < 0.25,
+            late_cluster_id=rng.random() < 0.25,
             options=_draw_options(rng),
             slow_network=rng.choice((0.12, 0.22, MAX_SLOWNESS, MAX_SLOWNESS)) if rng.random() < 0.3 else 0,
             slow_disk=slow_disk,

@@ -106,7 +106,7 @@ class Nemesis:
     def _start(self, node: Node) -> None:
         if not node.up:
             if self._cluster.rng.random() < 0.7:
-                node.upgrade()
+                node.may_create_cluster_id = True
             self._record("restart", node.name)
             node.start()
 

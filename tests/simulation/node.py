@@ -73,8 +73,7 @@ class Node:
         self.disk_stuck_until = 0.0
         self.disk_full_until = 0.0
         self._clock_offset = 0.0
-        self.runs_old_version = cluster.plan.upgrade
-        """Whether the server has a version without cluster ids, which accepts all connections."""
+        self.may_create_cluster_id = not cluster.plan.late_cluster_id
 
     # --- Start and crash ---
 
@@ -116,10 +115,6 @@ class Node:
         addresses = ServerAddresses(self.name, address_of(self.name), "dc1", has_contact=lambda _: False)
         addresses.update_from_configuration(Configuration(tuple(Server(name, address_of(name)) for name in self.cluster.names)))
         return PeerAccess(self.raft, addresses, create_token=lambda: str(self.cluster.next_sequence()))
-
-    def upgrade(self) -> None:
-        """Start with the present version the next time."""
-        self.runs_old_version = False
 
     def bootstrap(self, configuration: Configuration) -> None:
         self.raft.bootstrap(configuration)
@@ -166,13 +161,11 @@ class Node:
     # --- Input ---
 
     def create_hello(self, target: str) -> Hello:
-        hello = Hello(FORMAT, "dc1", self.name, False)
-        return hello if self.runs_old_version else self.access.complete_hello(hello, address_of(target))
+        return self.access.complete_hello(Hello(FORMAT, "dc1", self.name, False), address_of(target))
 
     def accepts(self, host: str, hello: Hello) -> bool:
         try:
-            if not self.runs_old_version:
-                self.access.check_hello(hello, host)
+            self.access.check_hello(hello, host)
         except PeerRefused:
             self.cluster.counters["connections refused"] += 1
             return False
@@ -300,7 +293,7 @@ class Node:
 
     def _maybe_create_cluster_id(self) -> None:
         configuration = self.raft.configuration
-        if self.raft.role is not Role.LEADER or self.runs_old_version or configuration.cluster_id:
+        if self.raft.role is not Role.LEADER or not self.may_create_cluster_id or configuration.cluster_id:
             return
         if self.access.have_connected(configuration.ids() - {self.name}):
             try:
