@@ -4,8 +4,7 @@ Sound servers must have equal digests, whether they have applied the log or load
 Their snapshots do not always have equal bytes. So the digest leaves out what may differ:
 
 - The order of the entries of maps. Instances with equal metadata share one map, and their history decides which.
-- Disposable sections, and the fields `Interval` and `Timeout` of checks. A server lacks those that it got with an
-  earlier release.
+- Disposable sections, and the fields `Interval` and `Timeout` of checks. A server lacks those that it got with release 0.2.0.
 - Topics and tombstones. They are no data, and only give reads their index.
 """
 
