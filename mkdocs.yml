@@ -64,6 +64,7 @@ nav:
           - panic-threshold.md
           - keys.md
           - watches.md
+          - prometheus.md
           - history.md
       - Python:
           - python-client.md

@@ -144,6 +144,7 @@ READS: Final = (
     "/v1/catalog/nodes?filter=Node==x",
     "/v1/health/services",
     "/v1/health/services?pretty",
+    "/v1/discovery/prometheus",
     '/v1/health/services?passing&filter="v1"+in+Service.Tags',
     "/v1/health/state/any",
     "/v1/health/state/passing",

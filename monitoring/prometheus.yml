@@ -20,3 +20,23 @@ scrape_configs:
     key_file: tls/agent-key.pem
   static_configs:
   - targets: ["10.0.0.11:8501", "10.0.0.12:8501", "10.0.0.13:8501"]
+
+# Instances with the tag "metrics", at http://ADDRESS:PORT/metrics. The filter omits sidecars, which inherit the tag.
+# Each server lists them, and Prometheus scrapes each one once. Only the servers receive the token and the certificate.
+- job_name: services
+  relabel_configs:
+  - {source_labels: [__meta_consul_service], target_label: service}
+  - {source_labels: [__meta_consul_node], target_label: node}
+  http_sd_configs:
+  - url: https://10.0.0.11:8501/v1/discovery/prometheus?tag=metrics&filter=Service.Kind!=%22connect-proxy%22
+    refresh_interval: 30s
+    authorization: {type: Bearer, credentials_file: discovery.token}
+    tls_config: {ca_file: tls/ca.pem, cert_file: tls/agent.pem, key_file: tls/agent-key.pem}
+  - url: https://10.0.0.12:8501/v1/discovery/prometheus?tag=metrics&filter=Service.Kind!=%22connect-proxy%22
+    refresh_interval: 30s
+    authorization: {type: Bearer, credentials_file: discovery.token}
+    tls_config: {ca_file: tls/ca.pem, cert_file: tls/agent.pem, key_file: tls/agent-key.pem}
+  - url: https://10.0.0.13:8501/v1/discovery/prometheus?tag=metrics&filter=Service.Kind!=%22connect-proxy%22
+    refresh_interval: 30s
+    authorization: {type: Bearer, credentials_file: discovery.token}
+    tls_config: {ca_file: tls/ca.pem, cert_file: tls/agent.pem, key_file: tls/agent-key.pem}

@@ -48,7 +48,7 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
     settings = files(authority, authority.issue("agent", SERVER_NAME)) + ' telemetry { prometheus_retention_time = "1m" }'
     cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={settings}"])
     cluster.clients[0].flags += ("-hcl=telemetry { disable_hostname = true }",)
-    (job,) = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
+    job, _ = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
     # These agents use plain HTTP without tokens. The test of docs/running-a-cluster.md uses the whole job.
     del job["scheme"], job["authorization"], job["tls_config"]
     job |= {"scrape_interval": "1s", "static_configs": [{"targets": [f"{each.address}:{HTTP_PORT}" for each in cluster.agents]}]}

@@ -58,3 +58,12 @@ async def test_repeated_reads_are_recorded(audited: AuditedApi) -> None:
     for _ in range(3):
         await audited.api.get("/v1/status/leader")
     assert len(audited.lines) == 3
+
+
+async def test_token_is_found_beside_a_parameter_that_one_route_repeats(audited: AuditedApi) -> None:
+    audited.identities.rules["one"] = ""
+    audited.api.delegate.replies[methods.INTERNAL_SERVICE_DUMP] = DiscoveryError("x")
+    await audited.api.get("/v1/discovery/prometheus?service=a&token=one")
+    expected = audited.payload()["auth"]
+    await audited.api.get("/v1/discovery/prometheus?service=a&service=b&token=one")
+    assert audited.payload()["auth"] == expected

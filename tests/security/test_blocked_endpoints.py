@@ -79,6 +79,7 @@ def closed(server: Agent, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         "GET /v1/internal/ui/service-health",
         "GET /v1/events/stream",
         "GET /v1/health/services",
+        "GET /v1/discovery/prometheus",
         "PUT /v1/agent-command/server",
         "PUT /v1/agent/service/drain/kept",
         "PUT /v1/catalog/deregister-everywhere",

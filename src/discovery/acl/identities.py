@@ -134,7 +134,12 @@ INITIAL_POLICIES: Final = {
         "# DNS lookups read nodes, services and prepared queries.\n"
         'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\nquery_prefix "" { policy = "read" }\n',
     ),
-    "metrics": InitialPolicy("metrics", "Metrics of all agents", 'agent_prefix "" { policy = "read" }\n'),
+    "metrics": InitialPolicy(
+        "metrics",
+        "Metrics of all agents",
+        "# Prometheus reads the metrics of agents, and the instances of services as its targets.\n"
+        'agent_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n',
+    ),
 }
 """Policies that `acl init` and `acl.initial_tokens` create, by the keys of that block."""
 REPLICATION_POLICY: Final = InitialPolicy(

@@ -147,6 +147,21 @@ scrape_configs:
     key_file: tls/agent-key.pem
   static_configs:
   - targets: {targets}
+
+# Instances with the tag "metrics", at http://ADDRESS:PORT/metrics. The filter omits sidecars, which inherit the tag.
+# Each server lists them, and Prometheus scrapes each one once. Only the servers receive the token and the certificate.
+- job_name: services
+  relabel_configs:
+  - {{source_labels: [__meta_consul_service], target_label: service}}
+  - {{source_labels: [__meta_consul_node], target_label: node}}
+  http_sd_configs:
+{sources}"""
+# Prometheus 2.42 has no default for `type` in this place.
+_TARGET_SOURCE: Final = """\
+  - url: https://{address}/v1/discovery/prometheus?tag=metrics&filter=Service.Kind!=%22connect-proxy%22
+    refresh_interval: 30s
+    authorization: {{type: Bearer, credentials_file: discovery.token}}
+    tls_config: {{ca_file: tls/ca.pem, cert_file: tls/agent.pem, key_file: tls/agent-key.pem}}
 """
 _RESOLVERS: Final = {
     "systemd-resolved": """\
@@ -238,8 +253,10 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_to
 
 
 def format_prometheus(cluster: Cluster) -> str:
-    """Return a configuration of Prometheus that scrapes the servers. Client agents listen only on loopback."""
-    return _PROMETHEUS.format(targets=json.dumps([format_https_address(host) for host in cluster.servers]))
+    """Return a configuration of Prometheus that scrapes the servers and the services. Client agents listen only on loopback."""
+    addresses = [format_https_address(host) for host in cluster.servers]
+    sources = "".join(_TARGET_SOURCE.format(address=address) for address in addresses)
+    return _PROMETHEUS.format(targets=json.dumps(addresses), sources=sources)
 
 
 def format_resolver_files(cluster: Cluster) -> dict[str, str]:

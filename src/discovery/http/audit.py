@@ -69,9 +69,9 @@ class AuditLog:
 
     def _find_secret(self, request: HttpRequest) -> str:
         if "?" in request.target and not _is_plain(request.target):
-            # No handler runs for an invalid query string.
+            # No handler runs for an invalid query string. Which parameters may be repeated depends on the route.
             with suppress(InvalidRequest):
-                if secret := Params(split_target(request.target)[1]).get("token"):
+                if secret := Params(split_target(request.target)[1], lists=None).get("token"):
                     return secret
         return request.head.token or self._api.access.tokens.default
 

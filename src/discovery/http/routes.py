@@ -44,6 +44,8 @@ class Route(msgspec.Struct, frozen=True):
     """Requests that name a namespace fail, as in Consul's open-source edition. Other routes ignore the parameter."""
     streams: bool = False
     """A handler receives the body or sends the response in parts. Only routes of the core can."""
+    lists: tuple[str, ...] = ()
+    """Parameters that may have several values here, although other routes refuse that."""
     originals: tuple[str, ...] = ()
     """If Consul 1.8.7 lacks this route: the paths of its routes that show the same data or have the same effect."""
 

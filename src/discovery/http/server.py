@@ -275,7 +275,7 @@ class HttpServer:
         if handler is None:
             return self._record(_reply_without_handler(route, request.method), request, route, None, started)
         try:
-            context = RequestContext(self.api, request, path, subpath, query)
+            context = RequestContext(self.api, request, path, subpath, query, route.lists)
             if route.refuses_namespace and (query or request.head.namespace):
                 context.refuse_namespace()
             if query and request.method not in SAFE_METHODS:

@@ -127,8 +127,9 @@ def test_backup_folder_outside_the_unit_gets_its_line(folder: str, needs_line: b
 def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
     assert INIT(["FD00:0::11"]) == 0
     assert load_fragments(paths=[Path("fd00::11")]).options.bind_addr == "fd00::11"
-    (job,) = yaml.safe_load(Path("prometheus/prometheus.yml").read_text())["scrape_configs"]
+    job, services = yaml.safe_load(Path("prometheus/prometheus.yml").read_text())["scrape_configs"]
     assert job["static_configs"] == [{"targets": ["[fd00::11]:8501"]}]
+    assert services["http_sd_configs"][0]["url"].startswith("https://[fd00::11]:8501/v1/")
     script = '. operator/env.sh; cd /; test -f "$CONSUL_CLIENT_KEY" && echo "$CONSUL_HTTP_ADDR $CONSUL_HTTP_TOKEN"'
     token = Path("operator/management.token").read_text()
     assert subprocess.check_output(["bash", "-c", script], text=True) == f"https://[fd00::11]:8501 {token}"

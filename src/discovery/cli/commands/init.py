@@ -402,7 +402,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
-        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the job and the rules to yours)",
+        _PROMETHEUS + cluster.suffix: "the machine of Prometheus, /etc/prometheus (or add the jobs and the rules to yours)",
     }
     lines = ["==> Copy the content of each folder:" if changed else "==> No file was written.", ""]
     if changed:

@@ -144,13 +144,13 @@ def _compute_health(service: AgentService, checks_by_service: ChecksByService) -
     by_position = checks_by_service.get("", {}) | checks_by_service.get(service.id, {})
     checks = [by_position[position] for position in sorted(by_position)]
     return ServiceHealth(
-        aggregated_status=find_worst_status(_find_status(check) for check in checks),
+        aggregated_status=find_worst_status(find_status(check) for check in checks),
         service=service,
         checks=[_to_service_health_check(check) for check in checks],
     )
 
 
-def _find_status(check: HealthCheck) -> str:
+def find_status(check: HealthCheck) -> str:
     """Return the status of the check, or `maintenance` if it represents the maintenance mode."""
     if check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
         return MAINTENANCE

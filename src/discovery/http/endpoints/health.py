@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
-from discovery.http.request.cached_reads import read_cached
+from discovery.http.request.cached_reads import ReadResult, read_cached
 from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
@@ -15,6 +15,7 @@ from discovery.model import methods
 from discovery.model.delegate import ROW_BYTES
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import FilterError
+from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
 from discovery.model.requests import (
@@ -143,6 +144,19 @@ async def _select_passing(items: Sequence[CheckServiceNode]) -> Selection:
 )
 async def list_services(context: RequestContext) -> Reply:
     """Return the instances of all services by service name. Consul does not have this endpoint."""
+    result, by_name, services_in_panic = await read_services(context)
+    return await result.to_reply(by_name, services_in_panic=services_in_panic)
+
+
+async def read_services(
+    context: RequestContext, *, names: Sequence[str] = ()
+) -> tuple[ReadResult, dict[str, list[CheckServiceNode]], list[str]]:
+    """Read all instances, and select those that the parameters ask for. `names` restricts them to these services.
+
+    Return the whole result, the selected instances by service name, and the names of the services in panic.
+    Raises `DiscoveryError`.
+    """
+    folded_names = set(map(fold, names))
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))
     tags = context.params.get_all("tag")
     only_passing = "passing" in context.params
@@ -157,9 +171,9 @@ async def list_services(context: RequestContext) -> Reply:
     by_name: dict[str, list[CheckServiceNode]] = {}
     async for batch in in_batches(await sort_by_distance(context, matching, lambda item: item.node.node)):
         for item in batch:
-            by_name.setdefault(item.service.service, []).append(item)
-    services_in_panic = await _remove_failing(by_name) if only_passing else []
-    return await result.to_reply(by_name, services_in_panic=services_in_panic)
+            if not folded_names or fold(item.service.service) in folded_names:
+                by_name.setdefault(item.service.service, []).append(item)
+    return result, by_name, await _remove_failing(by_name) if only_passing else []
 
 
 async def _remove_failing(by_name: dict[str, list[CheckServiceNode]]) -> list[str]:

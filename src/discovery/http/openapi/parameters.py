@@ -98,6 +98,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "service": _parameter(_TEXT, "Name of a service."),
     "service-id": _parameter(_TEXT, "ID of an instance of a service."),
     "servicename": _parameter(_TEXT, "Name of a service identity."),
+    "services": {"name": "service", **_parameter(_TEXT_LIST, "Names of the services to return. Case does not matter.")},
     "since": _parameter(_UINT64, "Index of an earlier response. Only what has changed since then is returned."),
     "since-time": {"name": "since", **_parameter(_TIME, "Start of the period: a time, or an age.")},
     "source": _parameter(_TEXT, "Source service, or `*`."),

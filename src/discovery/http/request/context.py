@@ -118,7 +118,9 @@ class RequestContext:
 
     __slots__ = ("api", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming", "subpath")
 
-    def __init__(self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str) -> None:
+    def __init__(
+        self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str, lists: tuple[str, ...] = ()
+    ) -> None:
         self.api = api
         self.request = request
         self.method = request.method
@@ -131,7 +133,7 @@ class RequestContext:
         """Replies of the servers with long lists. The HTTP server releases them after the response (`release_in_steps`)."""
         self.shared: SharedResult | None = None
         """Identity of the result of `read`, if identical blocking queries have it too."""
-        self.params = Params(query) if query else NO_PARAMS
+        self.params = Params(query, lists) if query else NO_PARAMS
 
     # --- Parameters and body -----------------------------------------------------------------------------------------
 

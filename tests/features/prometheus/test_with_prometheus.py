@@ -1,0 +1,121 @@
+"""A real Prometheus that gets its targets from agents."""
+
+import contextlib
+import json
+import re
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.cluster.agents import HTTP_PORT, Cluster, fresh_address, running, until
+from tests.cluster.test_acl_datacenters import call
+from tests.cluster.test_init_datacenters import Start, init
+from tests.cluster.test_init_datacenters import start as start
+from tests.cluster.test_monitoring_files import query
+from tests.transport.peers import find, needs
+
+pytestmark = [pytest.mark.processes("other programs"), needs("prometheus")]
+
+
+@contextlib.contextmanager
+def run_prometheus(folder: Path) -> Iterator[str]:
+    """Start Prometheus with the `prometheus.yml` in `folder`, and yield its address."""
+    address = f"{fresh_address()}:9090"
+    command = [str(find("prometheus")), "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
+    with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=folder) as process:
+        try:
+            yield address
+        finally:
+            process.kill()
+
+
+def read(address: str, path: str) -> str:
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=15) as response:
+        return str(response.read().decode())
+
+
+def list_targets(address: str, job: str) -> Any:
+    return json.loads(read(address, f"/api/v1/targets?scrapePool={job}"))["data"]["activeTargets"]
+
+
+def read_metric(address: str, series: str) -> float:
+    return sum(map(float, re.findall(rf"(?m)^{re.escape(series)} (\S+)$", read(address, "/metrics"))))
+
+
+@pytest.mark.long
+def test_prometheus_lists_1000_services_and_keeps_them_without_servers(tmp_path: Path) -> None:
+    cluster, host = Cluster(tmp_path, 1, clients=1), fresh_address()
+    server, client = cluster.agents
+    source = {"url": f"http://{client.address}:{HTTP_PORT}/v1/discovery/prometheus?tag=metrics", "refresh_interval": "2s"}
+    job = {"job_name": "services", "scrape_interval": "1h", "http_sd_configs": [source]}
+    (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
+    services = [{"Service": f"s{number}", "Port": 10000 + number, "Tags": ["metrics"]} for number in range(1000)]
+    with running(cluster), run_prometheus(tmp_path) as address:
+        server.http("PUT", "/v1/catalog/register/bulk", [{"Node": "n", "Address": host, "Service": each} for each in services])
+        until(lambda: len(list_targets(address, "services")) == 1000, "all targets")
+        count = partial(read_metric, address)
+        until(lambda: count('prometheus_sd_refresh_duration_seconds_count{mechanism="http"}') >= 4, "further requests")
+        assert count('net_conntrack_dialer_conn_established_total{dialer_name="http"}') == 1
+
+        failures = count("prometheus_sd_http_failures_total")
+        server.kill()
+        # Prometheus applies a change within 5 s, which is less than the time of these requests.
+        until(lambda: count("prometheus_sd_http_failures_total") >= failures + 5, "failed requests")
+        assert len(list_targets(address, "services")) == 1000
+
+        server.start().ready()
+        server.http("PUT", "/v1/catalog/deregister", {"Node": "n"})
+        until(lambda: list_targets(address, "services") == [], "the removal of the targets")
+
+
+def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start) -> None:
+    host, exporter = fresh_address(), fresh_address()
+    init(tmp_path, host)
+    server, folder = start("s1", host), tmp_path / "prometheus"
+    admin = partial(call, server, token=(tmp_path / "operator/management.token").read_text().strip())
+    configuration = yaml.safe_load((folder / "prometheus.yml").read_text())
+    configuration["global"]["scrape_interval"] = "1s"
+    # As with three servers, of which one is down.
+    (source,) = sources = configuration["scrape_configs"][1]["http_sd_configs"]
+    sources += [source | {"url": source["url"] + "&stale"}, source | {"url": source["url"].replace(host, exporter)}]
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(configuration))
+    with run_exporter(exporter) as (port, headers):
+        tagged = {"Name": "web", "Address": exporter, "Port": port, "Tags": ["metrics"], "Connect": {"SidecarService": {}}}
+        for service in (tagged, {"Name": "db", "Address": exporter, "Port": port}):
+            assert admin("PUT", "agent/service/register", service)[0] == 200
+        until(lambda: len(admin("GET", "catalog/services")[1]) == 4, "the services and the sidecar")
+        with run_prometheus(folder) as address:
+            until(partial(query, address, 'orders{service="web",node="s1"} == 7 and on () up{job="discovery"} == 1'), "scrapes")
+            assert [target["scrapeUrl"] for target in list_targets(address, "services")] == [f"http://{exporter}:{port}/metrics"]
+    assert "Authorization" not in headers
+    token = (folder / "discovery.token").read_text().strip()
+    assert call(server, "GET", "kv/a", token=token)[0] == call(server, "PUT", "agent/service/register", tagged, token)[0] == 403
+
+
+@contextlib.contextmanager
+def run_exporter(host: str) -> Iterator[tuple[int, set[str]]]:
+    """Serve one metric. Yield the port, and the names of the headers that were received so far."""
+    headers: set[str] = set()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            headers.update(self.headers.keys())
+            self.send_response(200)
+            self.send_header("Content-Type", "text/plain; version=0.0.4")
+            self.end_headers()
+            self.wfile.write(b"orders 7\n")
+
+    with ThreadingHTTPServer((host, 0), Handler) as server, ThreadPoolExecutor(1) as thread:
+        thread.submit(server.serve_forever)
+        try:
+            yield server.server_port, headers
+        finally:
+            server.shutdown()
