@@ -93,6 +93,7 @@ nav:
           - security.md
           - certificates.md
           - access-control.md
+          - single-sign-on.md
       - Maintain:
           - agents.md
           - monitoring.md

@@ -21,8 +21,10 @@ from .routes import split_target
 
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
+_SECRET_PARAMS: Final = ("token", "code")
+"""An identity provider sends the browser to the web interface with a `code`."""
 _HIDDEN: Final = "<hidden>"
-_is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token))[\w.=&~-]+)?", re.ASCII).fullmatch
+_is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\w.=&~-]+)?", re.ASCII).fullmatch
 """Matches a target that has no secret and needs no escapes."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
@@ -110,7 +112,7 @@ def _describe(identity: Identity) -> dict[str, str]:
 
 
 def _hide_secrets(target: str) -> str:
-    """Return the path and the query string without tokens."""
+    """Return the path and the query string without tokens and codes."""
     path, query = split_target(target)
     path = quote(unquote(path))
     for prefix in _PATHS_WITH_SECRET:
@@ -118,5 +120,5 @@ def _hide_secrets(target: str) -> str:
             path = path.partition(prefix)[0] + prefix + _HIDDEN
     # Requests with another separator or spelling are refused, but their secrets are real.
     pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
-    hidden = urlencode([(name, _HIDDEN if name.lower() == "token" else value) for name, value in pairs], safe="<>")
+    hidden = urlencode([(name, _HIDDEN if name.lower() in _SECRET_PARAMS else value) for name, value in pairs], safe="<>")
     return f"{path}?{hidden}" if hidden else path

@@ -52,9 +52,16 @@ class OidcProvider:
         self.issuer = ""
         self.ca = ""
         self.fetches = 0
+        self.metadata: dict[str, Any] = {}
+
+    def add_routes(self, router: web.UrlDispatcher) -> None:
+        router.add_get("/tenant/.well-known/openid-configuration", self.discovery)
+        router.add_get("/keys", self.keys)
 
     async def discovery(self, _: web.Request) -> web.Response:
-        return web.json_response({"issuer": self.issuer or f"{self.url}/tenant", "jwks_uri": f"{self.url}/keys"})
+        document = {"issuer": self.issuer or f"{self.url}/tenant", "jwks_uri": f"{self.url}/keys"}
+        endpoints = {f"{name}_endpoint": f"{self.url}/{name}" for name in ("authorization", "token", "userinfo")}
+        return web.json_response(document | endpoints | self.metadata)
 
     async def keys(self, _: web.Request) -> web.Response:
         self.fetches += 1
@@ -100,8 +107,7 @@ async def serve(provider: OidcProvider | KubernetesApi, folder: Path) -> AsyncIt
     """Serve a provider over TLS, with a certificate of its own CA. Set its URL and CA."""
     application = web.Application()
     if isinstance(provider, OidcProvider):
-        application.router.add_get("/tenant/.well-known/openid-configuration", provider.discovery)
-        application.router.add_get("/keys", provider.keys)
+        provider.add_routes(application.router)
     else:
         application.router.add_post("/apis/authentication.k8s.io/v1/tokenreviews", provider.review)
         application.router.add_get("/api/v1/namespaces/{namespace}/serviceaccounts/{name}", provider.service_account)

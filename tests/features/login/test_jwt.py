@@ -153,8 +153,7 @@ async def test_unreachable_or_untrusted_provider_refuses_login(provider: OidcPro
 @pytest.mark.parametrize(
     ("method_type", "config", "reason"),
     [
-        ("oidc", {}, "the type oidc is not available"),
-        ("zap", {}, "Invalid Auth Method: Type should be one of: \\[jwt kubernetes]"),
+        ("zap", {}, "Invalid Auth Method: Type should be one of: \\[jwt kubernetes oidc]"),
         ("jwt", {}, "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set"),
         ("jwt", {"JWTValidationPubKeys": ["x"]}, "error parsing public key JWTValidationPubKeys\\[0]"),
         ("jwt", {"JWTValidationPubKeys": [SIGNER.pem], "JWTSupportedAlgs": ["HS256"]}, "Invalid supported algorithm: HS256"),

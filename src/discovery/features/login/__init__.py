@@ -8,7 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
-    paths=("/v1/acl/login", "/v1/acl/logout", "/v1/acl/auth-method", "/v1/acl/binding-rule"),
+    paths=("/v1/acl/login", "/v1/acl/logout", "/v1/acl/auth-method", "/v1/acl/binding-rule", "/v1/acl/oidc/"),
     cli={
         "acl auth-method": "Manages ACL auth methods",
         "acl binding-rule": "Manages ACL binding rules",
@@ -26,5 +26,7 @@ FEATURE: Final = Feature(
         schema.ACL_BINDING_RULE_LIST,
         schema.ACL_LOGIN,
         schema.ACL_LOGOUT,
+        *schema.OIDC_METHODS,
     ),
+    capabilities=(schema.OIDC_LOGIN,),
 )

@@ -3,7 +3,7 @@
 import json
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from discovery.cli.acl_output import ROW_WIDTH, AclObject, format_metadata, format_named_list, format_rows
 from discovery.cli.action import Action
@@ -16,22 +16,37 @@ from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.storage.files import atomic_write
 
+from .browser_login import log_in
+
+_CALLBACK_ADDRESS: Final = "localhost:8550"
+
 
 def _login(args: Arguments) -> None:
-    for flag in ("method", "token-sink-file", "bearer-token-file"):
+    for flag in ("method", "token-sink-file"):
         if not args.text(flag):
             raise CommandError(f"Missing required '-{flag}' flag")
-    if args.text("type"):
-        print("Warning: -type has no effect", file=sys.stderr)
+    with error_context("Error logging in"):
+        token = _log_in_with_browser(args) if args.text("type") == "oidc" else _log_in_with_file(args)
+    _write_secret(Path(args.text("token-sink-file")), token["SecretID"])
+    print_result(args, "", {name: value for name, value in token.items() if name != "SecretID"})
+
+
+def _log_in_with_browser(args: Arguments) -> Any:
+    if args.text("bearer-token-file"):
+        raise CommandError("Cannot use '-bearer-token-file' with '-type=oidc'")
+    address = args.text("oidc-callback-listen-addr") or _CALLBACK_ADDRESS
+    return log_in(create_client(args), args.text("method"), args.pairs("meta"), address)
+
+
+def _log_in_with_file(args: Arguments) -> Any:
     path = args.text("bearer-token-file")
+    if not path:
+        raise CommandError("Missing required '-bearer-token-file' flag")
     bearer = read_file(path, "Error").decode(errors="replace").strip()
     if not bearer:
         raise CommandError(f"No bearer token found in {path}")
     body = {"AuthMethod": args.text("method"), "BearerToken": bearer, "Meta": args.pairs("meta")}
-    with error_context("Error logging in"):
-        token = create_client(args).post("/v1/acl/login", body).json()
-    _write_secret(Path(args.text("token-sink-file")), token["SecretID"])
-    print_result(args, "", {name: value for name, value in token.items() if name != "SecretID"})
+    return create_client(args).post("/v1/acl/login", body).json()
 
 
 def _write_secret(path: Path, secret: str) -> None:
@@ -60,14 +75,17 @@ LOGIN: Final = Action(
         Flag("bearer-token-file", help="File with the credentials, for example a JWT."),
         Flag("token-sink-file", help="File to which the secret ID of the new token is written."),
         Flag("meta", FlagType.PAIRS, "Metadata for the description of the token. May be repeated."),
-        Flag("type", help="Type of the auth method. It is accepted for compatibility, and has no effect."),
+        Flag("type", help="Type of the auth method. Only oidc needs it, which logs in with a browser."),
+        Flag("oidc-callback-listen-addr", help=f"Address to which the browser returns. Default: {_CALLBACK_ADDRESS}."),
         *unavailable_flags(_NO_AWS, "aws-auto-bearer-token", "aws-include-entity", type=FlagType.BOOL),
         *unavailable_flags(_NO_AWS, "aws-sts-endpoint", "aws-region", "aws-server-id-header-value"),
         *unavailable_flags(_NO_AWS, "aws-access-key-id", "aws-secret-access-key", "aws-session-token"),
-        *unavailable_flags("there is no auth method of the type oidc", "oidc-callback-listen-addr"),
     ),
     "`logout` deletes the token.",
-    examples=("-method=kubernetes -bearer-token-file=jwt -token-sink-file=app.token",),
+    examples=(
+        "-method=kubernetes -bearer-token-file=jwt -token-sink-file=app.token",
+        "-type=oidc -method=sso -token-sink-file=my.token",
+    ),
 )
 LOGOUT: Final = Action(
     "logout [options]",
@@ -137,7 +155,7 @@ AUTH_METHOD: Final = Resource(
         Flag("kubernetes-ca-cert", help="CA certificate of the Kubernetes API in PEM, as text, @FILE, or - for stdin."),
         Flag("kubernetes-service-account-jwt", help="Token for requests to the Kubernetes API."),
     ),
-    create_flags=(Flag("type", help="Type of the auth method: jwt or kubernetes."),),
+    create_flags=(Flag("type", help="Type of the auth method: jwt, kubernetes or oidc."),),
     fields={
         "Name": ("name", read_flag),
         "Type": ("type", read_flag),

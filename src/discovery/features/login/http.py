@@ -1,5 +1,6 @@
-"""`/v1/acl/auth-method`, `/v1/acl/binding-rule`, `/v1/acl/login` and `/v1/acl/logout`."""
+"""`/v1/acl/auth-method`, `/v1/acl/binding-rule`, `/v1/acl/login`, `/v1/acl/logout` and `/v1/acl/oidc/`."""
 
+from ipaddress import ip_network
 from typing import Final
 
 from discovery.features.login.schema import (
@@ -13,12 +14,21 @@ from discovery.features.login.schema import (
     ACL_BINDING_RULE_SET,
     ACL_LOGIN,
     ACL_LOGOUT,
+    OIDC_AUTH_URL,
+    OIDC_CALLBACK,
+    OIDC_LIST,
     AuthMethodListRequest,
     AuthMethodStub,
+    AuthUrl,
+    AuthUrlParams,
+    AuthUrlRequest,
     BindingRuleListRequest,
+    CallbackParams,
+    CallbackRequest,
     LoginParams,
     LoginRequest,
     LogoutRequest,
+    OidcMethod,
 )
 from discovery.http.endpoints.access import server_decides
 from discovery.http.endpoints.acl import AclObjects, requires_acl
@@ -30,6 +40,8 @@ from discovery.http.routes import Route
 from discovery.model import acl as a
 
 _login_body: Final = Decoder(LoginParams)
+_auth_url_body: Final = Decoder(AuthUrlParams)
+_callback_body: Final = Decoder(CallbackParams)
 
 # --- Auth methods --------------------------------------------------------------------------------------------------
 
@@ -83,7 +95,38 @@ async def log_out(context: RequestContext) -> Reply:
     return Reply(200, b"", JSON)
 
 
+# --- OpenID Connect ------------------------------------------------------------------------------------------------
+
+
+@documented("Lists the names of the auth methods of the type oidc. It needs no token.", params=READ, reply=list[OidcMethod])
+@requires_acl
+async def list_oidc_methods(context: RequestContext) -> Reply:
+    reply = await context.call(OIDC_LIST, AuthMethodListRequest(**context.query_options()))
+    return await context.query_reply(reply.methods, reply)
+
+
+@documented("Begins a login, and returns its URL at the identity provider.", params=COMMON, body=AuthUrlParams, reply=AuthUrl)
+@requires_acl
+async def begin_oidc_login(context: RequestContext) -> Reply:
+    params = await context.decode_body(_auth_url_body, "Failed to decode request body: ")
+    address = context.request.remote
+    # One host can use all addresses of its IPv6 network.
+    network = ip_network((address.partition("%")[0], 64), strict=False) if ":" in address and "." not in address else address
+    request = AuthUrlRequest(auth=params, client=f"{context.api.receiver} {network}", datacenter=context.datacenter)
+    return context.json_reply(await context.call(OIDC_AUTH_URL, request))
+
+
+@documented("Creates a token for the code of an identity provider.", params=COMMON, body=CallbackParams, reply=a.AclToken)
+@requires_acl
+async def finish_oidc_login(context: RequestContext) -> Reply:
+    params = await context.decode_body(_callback_body, "Failed to decode request body: ")
+    return context.json_reply(await context.call(OIDC_CALLBACK, CallbackRequest(auth=params, datacenter=context.datacenter)))
+
+
 ROUTES: Final = (
+    Route("/v1/acl/oidc/methods", {"GET": list_oidc_methods}, server_decides, originals=("/v1/acl/auth-methods",)),
+    Route("/v1/acl/oidc/auth-url", {"POST": begin_oidc_login}, server_decides, originals=("/v1/acl/login",)),
+    Route("/v1/acl/oidc/callback", {"POST": finish_oidc_login}, server_decides, originals=("/v1/acl/login",)),
     Route("/v1/acl/login", {"POST": log_in}, server_decides),
     Route("/v1/acl/logout", {"POST": log_out}, server_decides),
     Route("/v1/acl/auth-method", {"PUT": create_method}, server_decides),

@@ -1,13 +1,14 @@
-"""`ACL.AuthMethod*`, `ACL.BindingRule*`, `ACL.Login` and `ACL.Logout`: tokens for credentials of external systems."""
+"""`ACL.AuthMethod*`, `ACL.BindingRule*`, `ACL.Login`, `ACL.Logout` and `OIDC.*`: tokens for credentials of external systems."""
 
 import re
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.acl.identity import Identity, PermissionDenied, TokenUnknown
+from discovery.acl.permissions import ACL, Access
 from discovery.acl.rules import quote
 from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
@@ -21,21 +22,27 @@ from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService, summarize
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES, AccessControl
 from discovery.state.lookup import require_uuid
-from discovery.tasks import authors, runtime
+from discovery.tasks import authors, load_module, runtime
 from discovery.telemetry import fields
+from discovery.transport.filtering import load_parser
 
 from . import schema
+from .methods.attributes import OIDC, Attributes
 from .methods.bindings import bind, check_rule, check_token_name_format, format_token_name
-from .methods.config import check_method
+from .methods.config import check_method, hide_client_secret
 from .methods.verification import LoginVerifier
+
+if TYPE_CHECKING:
+    from .methods.oidc import CodeFlow
 
 _GLOBAL: Final = "global"
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
+_MAX_PERSON_LENGTH: Final = 128
 
 
 def install(server: ServerContext) -> None:
     service = AclService(server)
-    service.add_read(schema.ACL_AUTH_METHOD_READ, "auth_method", _read_method)
+    service.add(schema.ACL_AUTH_METHOD_READ, _read_method, allow_stale=True)
     service.add_read(schema.ACL_AUTH_METHOD_LIST, "auth_methods", _list_methods)
     service.add_write(schema.ACL_AUTH_METHOD_SET, _set_method, in_primary=False)
     service.add_write(schema.ACL_AUTH_METHOD_DELETE, _delete_method, in_primary=False)
@@ -45,12 +52,25 @@ def install(server: ServerContext) -> None:
     )
     service.add_write(schema.ACL_BINDING_RULE_SET, _set_rule, in_primary=False)
     service.add_write(schema.ACL_BINDING_RULE_DELETE, _delete_rule, in_primary=False)
-    service.add(schema.ACL_LOGIN, partial(_log_in, LoginVerifier()))
+    verifier = LoginVerifier()
+    service.add(schema.ACL_LOGIN, partial(_log_in, verifier))
     service.add(schema.ACL_LOGOUT, _log_out)
+    oidc = _OidcLogins(verifier)
+    service.add(schema.OIDC_LIST, _list_oidc_methods, allow_stale=True)
+    service.add(schema.OIDC_AUTH_URL, oidc.begin)
+    service.add(schema.OIDC_CALLBACK, oidc.finish)
 
 
-def _read_method(acl: AccessControl, request: schema.AuthMethodReadRequest) -> QueryResult[AuthMethod | None]:
-    return acl.read(acl.auth_methods.rows.get(fold(request.auth_method_name)), AUTH_METHODS)
+async def _read_method(service: AclService, request: schema.AuthMethodReadRequest) -> schema.AuthMethodResponse:
+    def read(caller: Identity | None) -> QueryResult[AuthMethod | None]:
+        assert caller is not None
+        method = service.acl.auth_methods.rows.get(fold(request.auth_method_name))
+        if method is not None and not caller.authorizer.allows(ACL, Access.WRITE):
+            method = hide_client_secret(method)
+        return service.acl.read(method, AUTH_METHODS)
+
+    result = await service.query(request, read)
+    return service.server.build_reply(schema.AuthMethodResponse, request, result.index, auth_method=result.value)
 
 
 def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) -> QueryResult[list[schema.AuthMethodStub]]:
@@ -80,6 +100,9 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
         method = replace(method, type=method.type or existing.type)
         if method.type != existing.type:
             raise InvalidRequest("the Type field of an Auth Method is immutable")
+    if method.type == OIDC:
+        # An older server would show the client secret to all tokens that may read the method.
+        service.server.replica.hooks.require_capability(schema.OIDC_LOGIN)
     await check_method(method)
     check_token_name_format(method)
     ttl = method.max_token_ttl or Duration(0)
@@ -157,25 +180,42 @@ async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteReq
 
 
 async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.LoginRequest) -> a.AclToken:
-    """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
     login = request.auth
     if not service.has_local_tokens:
         return await service.forward_to_primary(schema.ACL_LOGIN, request)
-    method = service.acl.auth_methods.rows.get(fold(login.auth_method))
-    if method is None:
-        raise DiscoveryError(f"ACL not found: auth method {quote(login.auth_method)} not found", status=403)
-    _check_locality(service, method)
+    method = _find_method(service, login.auth_method)
     attributes = await verifier.verify(method, login.bearer_token)
+    return await _create_token(service, method, attributes, "token created via login", _encode_meta(login.meta))
+
+
+def _find_method(service: AclService, name: str) -> AuthMethod:
+    """Return the auth method for a login. Raises `DiscoveryError`."""
+    method = service.acl.auth_methods.rows.get(fold(name))
+    if method is None:
+        raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403)
+    _check_locality(service, method)
+    return method
+
+
+def _encode_meta(meta: dict[str, str] | None) -> str:
+    return msgspec.json.encode(meta, order="sorted").decode() if meta else ""
+
+
+async def _create_token(service: AclService, method: AuthMethod, attributes: Attributes, origin: str, meta: str) -> a.AclToken:
+    """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
     await service.server.replica.finish_entry()
+    # The rules of a new method with the same name must not apply to what the old one has verified.
+    current = _find_method(service, method.name)
+    if replace(current, modify_index=method.modify_index) != method:
+        raise PermissionDenied(f"Permission denied: auth method {quote(method.name)} has changed during the login: log in again")
     bindings = bind(_rules_of(service.acl, method.name), attributes, service.datacenter)
     bindings.roles = [link for link in bindings.roles if service.acl.find_role(link.name) is not None]
     bindings.policies = [link for link in bindings.policies if service.acl.find_policy(link.name) is not None]
     if bindings.is_empty:
         raise PermissionDenied(f"Permission denied: no binding rule of auth method {quote(method.name)} matches this login")
-    meta = msgspec.json.encode(login.meta, order="sorted").decode() if login.meta else ""
     token = a.AclToken(
         name=format_token_name(method, attributes),
-        description=f"token created via login{f': {meta}' if meta else ''}",
+        description=f"{origin}: {meta}" if meta else origin,
         auth_method=method.name,
         local=method.token_locality != _GLOBAL,
         expiration_ttl=method.max_token_ttl,
@@ -185,6 +225,63 @@ async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.
     (stored,) = await service.server.propose(AclSet(tokens=[row]))
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
     return service.acl.show_token(stored)
+
+
+async def _list_oidc_methods(service: AclService, request: schema.AuthMethodListRequest) -> schema.OidcMethodsResponse:
+    if not service.has_local_tokens:
+        return await service.forward_to_primary(schema.OIDC_LIST, request)
+
+    def read(_caller: Identity | None) -> QueryResult[list[schema.OidcMethod]]:
+        rows = service.acl.auth_methods.rows
+        methods = [summarize(schema.OidcMethod, rows[key]) for key in sorted(rows) if rows[key].type == OIDC]
+        return service.acl.read(methods, AUTH_METHODS)
+
+    result = await service.query(request, read, access=None)
+    return service.server.build_reply(schema.OidcMethodsResponse, request, result.index, methods=result.value)
+
+
+class _OidcLogins:
+    """Both steps of a login with OpenID Connect. The first login loads the libraries."""
+
+    def __init__(self, verifier: LoginVerifier) -> None:
+        self._verifier = verifier
+        self._flow: CodeFlow | None = None
+
+    async def begin(self, service: AclService, request: schema.AuthUrlRequest) -> schema.AuthUrl:
+        if not service.has_local_tokens:
+            return await service.forward_to_primary(schema.OIDC_AUTH_URL, request)
+        params = request.auth
+        _require_fields(AuthMethod=params.auth_method, RedirectURI=params.redirect_uri)
+        method, flow = await self._prepare(service, params.auth_method)
+        return schema.AuthUrl(auth_url=await flow.begin(method, params, _encode_meta(params.meta), request.client))
+
+    async def finish(self, service: AclService, request: schema.CallbackRequest) -> a.AclToken:
+        if not service.has_local_tokens:
+            return await service.forward_to_primary(schema.OIDC_CALLBACK, request)
+        params = request.auth
+        _require_fields(AuthMethod=params.auth_method, State=params.state, Code=params.code)
+        method, flow = await self._prepare(service, params.auth_method)
+        attributes, name, meta = await flow.finish(method, params)
+        await load_parser()
+        # The history and the audit log show the description, also after the token has expired.
+        person = "".join(filter(str.isprintable, format_token_name(method, attributes) or name))[:_MAX_PERSON_LENGTH]
+        return await _create_token(service, method, attributes, f"token created via OIDC login of {person}", meta)
+
+    async def _prepare(self, service: AclService, name: str) -> tuple[AuthMethod, "CodeFlow"]:
+        method = _find_method(service, name)
+        if method.type != OIDC:
+            raise InvalidRequest(f"auth method {quote(method.name)} does not have the type {OIDC}: use acl/login")
+        # A method from a snapshot of Consul has not been checked.
+        await check_method(method)
+        module = await load_module(f"{__package__}.methods.oidc")
+        self._flow = self._flow or module.CodeFlow(self._verifier, service.server.log)
+        return method, self._flow
+
+
+def _require_fields(**values: str) -> None:
+    for name, value in values.items():
+        if not value:
+            raise InvalidRequest(f"Invalid login: no {name} is set")
 
 
 async def _log_out(service: AclService, request: schema.LogoutRequest) -> bool:

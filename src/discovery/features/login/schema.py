@@ -3,6 +3,7 @@
 from typing import Final
 
 from discovery.model.acl import AclToken, AuthMethod, BindingRule
+from discovery.model.capabilities import Capability
 from discovery.model.duration import Duration
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list, null
@@ -87,6 +88,51 @@ class LogoutRequest(Request, frozen=True, kw_only=True):
     """Deletion of the caller's token, which a login has created."""
 
 
+class OidcMethod(Record, frozen=True, kw_only=True):
+    """Auth method of the type `oidc`, as a client without a token sees it."""
+
+    name: str = always(str)
+    display_name: str = always(str)
+
+
+class OidcMethodsResponse(QueryMeta, frozen=True, kw_only=True):
+    methods: list[OidcMethod] = always(new_list)
+
+
+class AuthUrlParams(Record, frozen=True, kw_only=True):
+    """Start of a login in a browser. The callback must repeat `client_nonce`. `meta` becomes part of the token's description."""
+
+    auth_method: str = always(str)
+    redirect_uri: str = always(str)
+    client_nonce: str = ""
+    meta: dict[str, str] | None = None
+
+
+class AuthUrlRequest(Request, frozen=True, kw_only=True):
+    """`client` identifies the agent and the address from which it has received the request."""
+
+    auth: AuthUrlParams = always(AuthUrlParams)
+    client: str = ""
+
+
+class AuthUrl(Record, frozen=True, kw_only=True):
+    auth_url: str = always(str, "AuthURL")
+
+
+class CallbackParams(Record, frozen=True, kw_only=True):
+    """Parameters with which the provider has redirected the browser. `issuer` is its `iss`, if there is one."""
+
+    auth_method: str = always(str)
+    state: str = always(str)
+    code: str = always(str)
+    client_nonce: str = ""
+    issuer: str = ""
+
+
+class CallbackRequest(Request, frozen=True, kw_only=True):
+    auth: CallbackParams = always(CallbackParams)
+
+
 ACL_AUTH_METHOD_READ: Final = Method("ACL.AuthMethodRead", AuthMethodReadRequest, AuthMethodResponse)
 ACL_AUTH_METHOD_SET: Final = Method("ACL.AuthMethodSet", AuthMethodSetRequest, AuthMethod, write=True)
 ACL_AUTH_METHOD_DELETE: Final = Method("ACL.AuthMethodDelete", AuthMethodDeleteRequest, bool, write=True)
@@ -97,3 +143,8 @@ ACL_BINDING_RULE_DELETE: Final = Method("ACL.BindingRuleDelete", BindingRuleDele
 ACL_BINDING_RULE_LIST: Final = Method("ACL.BindingRuleList", BindingRuleListRequest, BindingRuleListResponse)
 ACL_LOGIN: Final = Method("ACL.Login", LoginRequest, AclToken, write=True)
 ACL_LOGOUT: Final = Method("ACL.Logout", LogoutRequest, bool, write=True)
+OIDC_LIST: Final = Method("OIDC.List", AuthMethodListRequest, OidcMethodsResponse)
+OIDC_AUTH_URL: Final = Method("OIDC.AuthURL", AuthUrlRequest, AuthUrl)
+OIDC_CALLBACK: Final = Method("OIDC.Callback", CallbackRequest, AclToken, write=True)
+OIDC_METHODS: Final = (OIDC_LIST, OIDC_AUTH_URL, OIDC_CALLBACK)
+OIDC_LOGIN: Final = Capability("oidc", methods=OIDC_METHODS, disposable=True)

@@ -251,7 +251,7 @@ NEWER_DATA: Sections = {
         TokenRow("old", "SECRET1", legacy_type="client", legacy_rules='key "" { policy = "read" }'),
         TokenRow("templated", "SECRET2", templated_policies=(TemplatedPolicy("builtin/dns"),)),
     ],
-    "acl_auth_methods": [AuthMethod(name="ci", type="jwt")],
+    "acl_auth_methods": [AuthMethod(name="ci", type="jwt"), AuthMethod(name="sso", type="oidc")],
     "acl_binding_rules": [BindingRule(id="rule", auth_method="ci", bind_type="policy")],
     "config_entries": [
         build_entry("mesh", "mesh"),
@@ -263,6 +263,7 @@ NEWER_DATA: Sections = {
 }
 ALWAYS_LOST = {
     "all data of etcd's API",
+    "auth methods and their binding rules of the type oidc: sso",
     "binding rules of the type policy: rule",
     "configuration entries of the kind rate-limit: global",
     "effect of service_match in policies, so their tokens may get less or MORE access: p",

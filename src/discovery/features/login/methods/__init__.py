@@ -1,4 +1,5 @@
 """Logins with credentials of other systems.
 
-`verification` checks a bearer token and returns its attributes. `bindings` returns the permissions for them.
+`verification` checks a bearer token and returns its attributes, and `oidc` does so for a login in a browser.
+`bindings` returns the permissions for them.
 """

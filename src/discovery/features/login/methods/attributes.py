@@ -7,6 +7,7 @@ import msgspec
 
 JWT: Final = "jwt"
 KUBERNETES: Final = "kubernetes"
+OIDC: Final = "oidc"
 
 
 class JwtFields(msgspec.Struct, frozen=True):

@@ -23,8 +23,8 @@ from discovery.model.filters.evaluation import compile_filter
 from discovery.model.filters.syntax import FilterError
 from discovery.transport.filtering import load_parser
 
-from .attributes import JWT, Attributes, ServiceAccount, from_claims, from_service_account
-from .config import read_jwt_config
+from .attributes import JWT, OIDC, Attributes, ServiceAccount, from_claims, from_service_account
+from .config import read_jwt_config, read_oidc_config
 
 _PLACEHOLDER: Final = re.compile(r"\$\{\s*([^}]*?)\s*\}")
 _BIND_TYPES: Final = ("service", "node", "role", "policy", "templated-policy")
@@ -99,9 +99,9 @@ def check_token_name_format(method: AuthMethod) -> None:
 
 
 def _create_sample(method: AuthMethod) -> Attributes:
-    if method.type != JWT:
+    if method.type not in (JWT, OIDC):
         return from_service_account(ServiceAccount(_SAMPLE, _SAMPLE, _SAMPLE))
-    config = read_jwt_config(method)
+    config = read_jwt_config(method) if method.type == JWT else read_oidc_config(method)
     return from_claims(
         dict.fromkeys(config.value_claims.values(), _SAMPLE), {name: [_SAMPLE] for name in config.list_claims.values()}
     )

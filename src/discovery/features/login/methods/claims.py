@@ -37,6 +37,18 @@ def check_claims(claims: Mapping[str, Any], config: JwtConfig, now: float, issue
     _check_audience(_read_audience(claims), config.audiences, is_strict=not issuer)
 
 
+def check_id_token(claims: Mapping[str, Any], client_id: str, nonce: str) -> None:
+    """Raise `InvalidClaim` unless an ID token that has passed `check_claims` belongs to this client and this login."""
+    if client_id not in _read_audience(claims):
+        raise InvalidClaim(f'claim "aud" is {claims.get("aud")!r}, expected {client_id!r} (OIDCClientID)')
+    if claims.get("azp", client_id) != client_id:
+        raise InvalidClaim(f'claim "azp" is {claims["azp"]!r}, expected {client_id!r} (OIDCClientID)')
+    if claims.get("nonce") != nonce:
+        raise InvalidClaim('claim "nonce" is not that of this login')
+    if not (claims.get("sub") and isinstance(claims["sub"], str)):
+        raise InvalidClaim('claim "sub" is missing')
+
+
 def _read_time(claims: Mapping[str, Any], name: str) -> float:
     """Return a time claim, or 0 if it is missing."""
     value = claims.get(name)

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from types import ModuleType
 from typing import Final, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -13,7 +14,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.naming import match_fields
 from discovery.tasks import load_module
 
-from .attributes import JWT, KUBERNETES
+from .attributes import JWT, KUBERNETES, OIDC
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -34,6 +35,18 @@ _JWT_NAMES: Final = {
     "not_before_leeway": "NotBeforeLeeway",
     "clock_skew_leeway": "ClockSkewLeeway",
 }
+_OIDC_NAMES: Final = {
+    "client_id": "OIDCClientID",
+    "client_secret": "OIDCClientSecret",
+    "redirect_uris": "AllowedRedirectURIs",
+    "scopes": "OIDCScopes",
+    "acr_values": "OIDCACRValues",
+    "uses_pkce": "OIDCClientUsePKCE",
+    "is_verbose": "VerboseOIDCLogging",
+}
+_HIDDEN: Final = "<hidden>"
+_SECRETS: Final = ("oidcclientsecret", "oidcclientassertion")
+"""The second one has a private key. Only a method from a snapshot of Consul can contain it."""
 
 
 class JwtConfig(msgspec.Struct, frozen=True, rename=_JWT_NAMES, forbid_unknown_fields=True):
@@ -55,6 +68,18 @@ class JwtConfig(msgspec.Struct, frozen=True, rename=_JWT_NAMES, forbid_unknown_f
     expiration_leeway: Duration = Duration(0)
     not_before_leeway: Duration = Duration(0)
     clock_skew_leeway: Duration = Duration(0)
+
+
+class OidcConfig(JwtConfig, frozen=True, rename=_JWT_NAMES | _OIDC_NAMES):
+    """Settings of the type `oidc`."""
+
+    client_id: str = ""
+    client_secret: str = ""
+    redirect_uris: list[str] = []
+    scopes: list[str] = []
+    acr_values: list[str] = []
+    uses_pkce: bool = True
+    is_verbose: bool = False
 
 
 class KubernetesConfig(
@@ -86,14 +111,33 @@ async def check_method(method: AuthMethod) -> None:
         _check_jwt(read_jwt_config(method), signing_keys.load_public_key)
     elif method.type == KUBERNETES:
         _check_kubernetes(read_kubernetes_config(method))
-    elif method.type == "oidc":
-        raise _invalid("the type oidc is not available. To accept tokens of an OIDC provider, use jwt with OIDCDiscoveryURL")
+    elif method.type == OIDC:
+        config = read_oidc_config(method)
+        _check_oidc(method, config)
+        _check_jwt(config, signing_keys.load_public_key)
     else:
-        raise _invalid(f"Type should be one of: [{JWT} {KUBERNETES}]")
+        raise _invalid(f"Type should be one of: [{JWT} {KUBERNETES} {OIDC}]")
 
 
 def read_jwt_config(method: AuthMethod) -> JwtConfig:
     return _convert(method, JwtConfig)
+
+
+def read_oidc_config(method: AuthMethod) -> OidcConfig:
+    return _convert(method, OidcConfig)
+
+
+def hide_client_secret(method: AuthMethod) -> AuthMethod:
+    """Return a method for a token without `acl:write`. The names of settings may have any letter case."""
+    config = method.config and {name: _HIDDEN if name.lower() in _SECRETS else value for name, value in method.config.items()}
+    return msgspec.structs.replace(method, config=config)
+
+
+def is_https(url: str) -> bool:
+    try:
+        return url.startswith("https://") and bool(urlsplit(url).hostname)
+    except ValueError:
+        return False
 
 
 def read_kubernetes_config(method: AuthMethod) -> KubernetesConfig:
@@ -137,6 +181,24 @@ def _check_jwt(config: JwtConfig, load_public_key: Callable[[bytes], object]) ->
     for name, pem in (("JWKSCACert", config.jwks_ca), ("OIDCDiscoveryCACert", config.discovery_ca)):
         if pem:
             _check_pem(f"error checking {name}", load_pem_x509_certificates, pem)
+
+
+def _check_oidc(method: AuthMethod, config: OidcConfig) -> None:
+    names = _JWT_NAMES | _OIDC_NAMES
+    for field in ("discovery_url", "client_id", "client_secret", "redirect_uris"):
+        if not getattr(config, field):
+            raise _invalid(f"'{names[field]}' must be set for type \"oidc\"")
+    for field in ("jwks_url", "public_keys"):
+        if getattr(config, field):
+            raise _invalid(f"'{names[field]}' must not be set for type \"oidc\"")
+    if not is_https(config.discovery_url):
+        raise _invalid("'OIDCDiscoveryURL' must be a URL with https")
+    if config.client_secret == _HIDDEN:
+        raise _invalid(f"'OIDCClientSecret' is {_HIDDEN}: set the secret, or read the method with a token that has acl:write")
+    if not config.uses_pkce:
+        raise _invalid("'OIDCClientUsePKCE' cannot be false, because all logins use PKCE")
+    if not method.max_token_ttl:
+        raise _invalid('MaxTokenTTL must be set for type "oidc", so that a person whom the provider has removed loses access')
 
 
 def _check_kubernetes(config: KubernetesConfig) -> None:

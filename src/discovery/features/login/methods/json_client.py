@@ -1,5 +1,6 @@
 """HTTPS client for the JSON documents of identity providers. It is imported by the first login only."""
 
+import re
 import ssl
 from typing import Any, Final
 
@@ -10,6 +11,8 @@ from discovery.model.errors import DiscoveryError
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
 _MAX_BYTES: Final = 1 << 20
+_ERROR_CODE: Final = re.compile(rb'"error"\s*:\s*"((?:invalid|unauthorized|unsupported|access)_[a-z_]{1,20})"')
+"""Error of OAuth. The rest of such a response may quote the request with its secrets."""
 
 
 class ProviderFailed(DiscoveryError):
@@ -21,25 +24,37 @@ class ProviderFailed(DiscoveryError):
         super().__init__(f"{url}: {reason}")
 
 
-async def request_json(url: str, ca_pem: str = "", token: str = "", body: object = None) -> dict[str, Any]:
-    """Return the JSON object at `url`, or the response to `body`. Without `ca_pem`, the CAs of the system are trusted.
+class ProviderUnavailable(ProviderFailed):
+    """Request that the provider has not answered, or could not execute at present."""
 
-    Redirects are refused, because they could lead the credentials to a different host.
+
+async def request_json(
+    url: str, ca_pem: str = "", authorization: str = "", body: object = None, *, form: str | None = None
+) -> dict[str, Any]:
+    """Return the JSON object at `url`, or the response to `body` or to an encoded `form`. Raises `ProviderFailed`.
+
+    Without `ca_pem`, the CAs of the system are trusted. Redirects are refused, because they could lead the credentials to a
+    different host.
     """
     try:
         context = ssl.create_default_context(cadata=ca_pem) if ca_pem else True
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        headers = {"Authorization": authorization} if authorization else {}
+        if form is not None:
+            headers["Content-Type"] = "application/x-www-form-urlencoded"
+        method = "GET" if body is None and form is None else "POST"
         async with (
             aiohttp.ClientSession(timeout=_TIMEOUT, headers=headers) as session,
-            session.request("GET" if body is None else "POST", url, json=body, ssl=context, allow_redirects=False) as response,
+            session.request(method, url, json=body, data=form, ssl=context, allow_redirects=False) as response,
         ):
-            if response.status not in (200, 201):
-                raise ProviderFailed(url, f"unexpected status {response.status}")
             data = await response.content.read(_MAX_BYTES + 1)
             while not response.content.at_eof() and len(data) <= _MAX_BYTES:
                 data += await response.content.read(_MAX_BYTES)
     except (aiohttp.ClientError, ssl.SSLError, TimeoutError, ValueError) as error:
-        raise ProviderFailed(url, str(error) or type(error).__name__) from None
+        raise ProviderUnavailable(url, str(error) or type(error).__name__) from None
+    if response.status not in (200, 201):
+        failure = ProviderUnavailable if response.status >= 500 or response.status == 429 else ProviderFailed
+        code = _ERROR_CODE.search(data[:1024])
+        raise failure(url, f"unexpected status {response.status}{f' ({code[1].decode()})' if code else ''}")
     if len(data) > _MAX_BYTES:
         raise ProviderFailed(url, f"the response is longer than {_MAX_BYTES} bytes")
     try:

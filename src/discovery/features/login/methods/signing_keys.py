@@ -18,7 +18,7 @@ PublicKey: TypeAlias = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
 _MAX_AGE_SECONDS: Final = 300.0
 """Time after which keys are fetched again, so that a key which the provider has revoked becomes invalid."""
 _MIN_AGE_SECONDS: Final = 2.0
-"""Minimum time between fetches because of unknown keys, which any client can cause."""
+"""Minimum time between fetches because of unknown keys or after a failure, which any client can cause."""
 
 
 def load_public_key(data: bytes) -> PublicKey:
@@ -35,10 +35,11 @@ def is_suitable(key: PublicKey, algorithm: str) -> bool:
 
 
 class KeySet(msgspec.Struct, frozen=True):
-    """Keys by their ID, which may be empty. `issuer` is the name of the OIDC provider, if the keys come from one."""
+    """Keys by their ID, which may be empty. `issuer` and `metadata` describe the OIDC provider, if the keys come from one."""
 
     keys: tuple[tuple[str, PublicKey], ...]
     issuer: str = ""
+    metadata: dict[str, Any] = {}
 
     def find(self, key_id: str, algorithm: str) -> list[PublicKey]:
         """Return the keys that may have signed a token with this header."""
@@ -54,15 +55,27 @@ class RemoteKeys:
         self._is_discovery = is_discovery
         self._fetched_at = float("-inf")
         self._keys = KeySet(())
+        self._failure: ProviderFailed | None = None
+        self._failed_at = float("-inf")
         self._lock = asyncio.Lock()
 
-    async def get(self, key_id: str, algorithm: str) -> KeySet:
+    def expire(self) -> None:
+        self._fetched_at = float("-inf")
+
+    async def get(self, key_id: str = "", algorithm: str = "") -> KeySet:
         """Return the key set. Fetch it again if it is old, or does not contain a key for this header. Raises `ProviderFailed`."""
         async with self._lock:
             age = runtime.monotonic() - self._fetched_at
-            is_unknown = not self._keys.find(key_id, algorithm)
+            is_unknown = algorithm and not self._keys.find(key_id, algorithm)
             if age > _MAX_AGE_SECONDS or (is_unknown and age > _MIN_AGE_SECONDS):
-                self._keys = await self._fetch()
+                # If the provider hangs, each waiting login would otherwise wait for the timeouts of all earlier ones.
+                if self._failure is not None and runtime.monotonic() - self._failed_at <= _MIN_AGE_SECONDS:
+                    raise self._failure.with_traceback(None)
+                try:
+                    self._keys = await self._fetch()
+                except ProviderFailed as error:
+                    self._failure, self._failed_at = error, runtime.monotonic()
+                    raise
                 self._fetched_at = runtime.monotonic()
             return self._keys
 
@@ -75,7 +88,7 @@ class RemoteKeys:
             raise ProviderFailed(self._url, f"the issuer is {issuer!r}, expected the value of OIDCDiscoveryURL")
         if not isinstance(jwks_url, str):
             raise ProviderFailed(self._url, "jwks_uri is missing")
-        return KeySet(_read_keys(jwks_url, await request_json(jwks_url, self._ca)), issuer)
+        return KeySet(_read_keys(jwks_url, await request_json(jwks_url, self._ca)), issuer, document)
 
 
 def _read_keys(url: str, document: dict[str, Any]) -> tuple[tuple[str, PublicKey], ...]:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import AuthMethod
 from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.tasks import load_module, runtime
 from discovery.transport.filtering import load_parser
 
-from .attributes import JWT, KUBERNETES, Attributes, ServiceAccount, from_service_account
+from .attributes import JWT, KUBERNETES, OIDC, Attributes, ServiceAccount, from_service_account
 from .claims import InvalidClaim, check_claims, map_claims
 from .config import ALGORITHMS, JwtConfig, check_method, load_signing_keys, read_jwt_config, read_kubernetes_config
 
@@ -33,6 +33,9 @@ class LoginVerifier:
 
     async def verify(self, method: AuthMethod, bearer: str) -> Attributes:
         """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed."""
+        if method.type == OIDC:
+            # An ID token alone does not prove that its holder has logged in.
+            raise InvalidRequest(f'auth method "{method.name}" has the type oidc: use "discovery login -type=oidc"')
         try:
             if len(bearer) > _MAX_BEARER:
                 raise InvalidClaim(f"the bearer token is longer than {_MAX_BEARER} bytes")
@@ -40,13 +43,15 @@ class LoginVerifier:
             # `bind` needs the parser next, and loading it would block the event loop.
             await load_parser()
             if method.type == JWT:
-                return await self._verify_jwt(read_jwt_config(method), bearer)
+                config = read_jwt_config(method)
+                return map_claims(await self.read_claims(config, bearer), config)
             assert method.type == KUBERNETES
             return await _verify_kubernetes(method, bearer)
         except (InvalidClaim, DiscoveryError) as error:
-            raise PermissionDenied(f'Permission denied: login with auth method "{method.name}": {error}') from None
+            raise build_refusal(method, error) from None
 
-    async def _verify_jwt(self, config: JwtConfig, bearer: str) -> Attributes:
+    async def read_claims(self, config: JwtConfig, bearer: str) -> dict[str, Any]:
+        """Return the claims of a valid JWT. Raises `InvalidClaim` and `ProviderFailed`."""
         header = _read_header(bearer)
         algorithm, key_id = header.get("alg"), str(header.get("kid") or "")
         allowed = config.algorithms or _DEFAULT_ALGORITHMS
@@ -55,19 +60,28 @@ class LoginVerifier:
         keys = await self._load_keys(config, key_id, algorithm)
         claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
         check_claims(claims, config, runtime.time(), keys.issuer)
-        return map_claims(claims, config)
+        return claims
 
     async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":
         module = await load_signing_keys()
         if config.public_keys:
             keys: KeySet = module.KeySet(tuple(("", module.load_public_key(pem.encode())) for pem in config.public_keys))
             return keys
+        return await (await self.find_remote_keys(config)).get(key_id, algorithm)
+
+    async def find_remote_keys(self, config: JwtConfig) -> "RemoteKeys":
+        """Return the cache for the keys at the URL of `config`."""
+        module = await load_signing_keys()
         url, ca = (config.jwks_url, config.jwks_ca) if config.jwks_url else (config.discovery_url, config.discovery_ca)
         remote = self._remote_keys.get((url, ca))
         if remote is None:
             remote = module.RemoteKeys(url, ca, is_discovery=not config.jwks_url)
             self._remote_keys.put((url, ca), remote)
-        return await remote.get(key_id, algorithm)
+        return remote
+
+
+def build_refusal(method: AuthMethod, reason: Exception) -> PermissionDenied:
+    return PermissionDenied(f'Permission denied: login with auth method "{method.name}": {reason}')
 
 
 def _read_header(bearer: str) -> dict[str, Any]:
@@ -100,8 +114,9 @@ async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
     """Let the API server review the token, and read the service account that it belongs to."""
     request_json = (await load_module(f"{__package__}.json_client")).request_json
     config = read_kubernetes_config(method)
+    reviewer = f"Bearer {config.token}"
     review = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": bearer}}
-    reply = await request_json(f"{config.url}/apis/authentication.k8s.io/v1/tokenreviews", config.ca, config.token, review)
+    reply = await request_json(f"{config.url}/apis/authentication.k8s.io/v1/tokenreviews", config.ca, reviewer, review)
     status = _get_object(reply, "status")
     if status.get("error"):
         raise InvalidClaim(f"lookup failed: {status['error']}")
@@ -113,7 +128,7 @@ async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
             pass
         case _:
             raise InvalidClaim("lookup failed: username returned is not a service account")
-    account = await request_json(f"{config.url}/api/v1/namespaces/{namespace}/serviceaccounts/{name}", config.ca, config.token)
+    account = await request_json(f"{config.url}/api/v1/namespaces/{namespace}/serviceaccounts/{name}", config.ca, reviewer)
     service = _get_object(_get_object(account, "metadata"), "annotations").get(_SERVICE_NAME_ANNOTATION)
     return from_service_account(ServiceAccount(namespace, str(service or name), str(user.get("uid") or "")))
 

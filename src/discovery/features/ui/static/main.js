@@ -5,7 +5,7 @@ import { Headline, Lazy, Shape, useNow } from "./components/page.js";
 import { read, requestLogin, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
 import { duration, unique } from "./core/format.js";
 import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
-import { link, navigate, route, useKeys } from "./core/router.js";
+import { link, loginResponse, navigate, route, useKeys } from "./core/router.js";
 import { findPage, findSection, SECTIONS } from "./core/sections.js";
 // Letters that follow "/" must reach the search, so it cannot be loaded on demand.
 import { Search } from "./dialogs/search.js";
@@ -119,6 +119,7 @@ function App() {
     </div>`;
 }
 
+if (loginResponse) await (await import("./dialogs/login.js")).finishLogin(loginResponse);
 // An empty page that is drawn first would delay the rows.
 await Promise.all([waitForPreloads(), requestLogin()]);
 render(html`<${App} />`, document.getElementById("app"));

@@ -17,6 +17,21 @@ function readRoute() {
   return { datacenter, segments, params: new URLSearchParams(location.search) };
 }
 
+export const CALLBACK_PATH = `${agent.contentPath}oidc/callback`;
+/** Item of `sessionStorage` while the person is at the identity provider. */
+export const PENDING_LOGIN_ITEM = "discovery.pending-login";
+
+/** Take the provider's parameters out of the address, and return to the page on which the login began. */
+function takeLoginResponse() {
+  const params = new URLSearchParams(location.search);
+  const pending = JSON.parse(sessionStorage.getItem(PENDING_LOGIN_ITEM));
+  sessionStorage.removeItem(PENDING_LOGIN_ITEM);
+  history.replaceState(null, "", pending?.address ?? agent.contentPath);
+  return { params, pending };
+}
+
+export const loginResponse = location.pathname === CALLBACK_PATH ? takeLoginResponse() : null;
+
 export const route = new Store(readRoute());
 
 /** Address of the page that has unsaved changes, or empty. */
