@@ -60,6 +60,7 @@ nav:
           - services.md
           - checks.md
           - dns.md
+          - grpc.md
           - external-services.md
           - panic-threshold.md
           - keys.md

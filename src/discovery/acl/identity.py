@@ -40,6 +40,15 @@ def is_refusal(error: DiscoveryError) -> bool:
     return error.status != 400 and any(text in error.text for text in _REFUSALS)
 
 
+def is_unchecked(error_text: str) -> bool:
+    """Return whether a refusal is temporary: an agent that cannot reach the owner of a token refuses it too."""
+    return "token cannot be checked" in error_text
+
+
+def is_lasting_refusal(error: DiscoveryError) -> bool:
+    return is_refusal(error) and not is_unchecked(error.text)
+
+
 _HIDDEN_NAME_ADVICE: Final = "an operator finds its name with: discovery acl denials"
 _ADVICE: Final = re.compile(rf"(; |\()(?=grant it with: |a rule for |{_HIDDEN_NAME_ADVICE})")
 

@@ -219,7 +219,7 @@ class Agent:
         self.before_terminate: list[Callable[[], Awaitable[None]]] = []
         self.readiness_checks: list[Callable[[], str]] = []
         self._cleanup = AsyncExitStack()
-        self._leaving = False
+        self.is_leaving = False
         self._features = EnabledFeatures(schema.features)
         self._grpc_handlers: dict[str, StreamHandler] = {}
         self._reload_callbacks: list[Callable[[], object]] = []
@@ -517,9 +517,9 @@ class Agent:
 
         `finished` is set in a later loop iteration, so that a caller over HTTP still receives its response.
         """
-        if self._leaving:
+        if self.is_leaving:
             return
-        self._leaving = True
+        self.is_leaving = True
         self.systemd.report_stopping()
         _log.info("leaving the cluster")
         await self.mode.prepare_leave()
@@ -538,9 +538,9 @@ class Agent:
 
     async def _leave_consul_cluster(self) -> None:
         """Exit with an error. Leave the gossip pools first, so that Consul's leader removes this server from its peers."""
-        if self._leaving:
+        if self.is_leaving:
             return
-        self._leaving = True
+        self.is_leaving = True
         try:
             await self.gossip.leave()
         finally:
@@ -568,7 +568,7 @@ class Agent:
 
     def _restart_without_log(self) -> None:
         # systemd must not learn of this stop: it would kill the process after its time limit.
-        if not self.finished.done() and not self._leaving:
+        if not self.finished.done() and not self.is_leaving:
             _log.warning("restarting to replace the state of this server, as an operator has requested")
             self.wants_restart = True
             self.finished.set_result(0)

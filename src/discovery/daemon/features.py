@@ -45,6 +45,8 @@ class AgentContext(Protocol):
     node_id: str
     is_standby: bool
     """Whether a Consul agent still owns the node. Then this one must neither run checks nor change services."""
+    is_leaving: bool
+    """Whether the agent has begun to leave or to stop. Its services may be missing from the catalog."""
     delegate: Delegate
     """Executes RPC methods for the agent itself."""
     server: ServerContext | None

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from discovery.acl.identity import is_unchecked
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
@@ -132,8 +133,7 @@ def _acquire(
 
 def _is_temporary(error: Exception) -> bool:
     if isinstance(error, StatusError):
-        # An agent that cannot reach the owner of a token refuses it with status 403.
-        return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or "token cannot be checked" in error.text
+        return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or is_unchecked(error.text)
     return isinstance(error, RequestError)
 
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from discovery.features.mesh.xds.queries import SharedQueries
 
 XDS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
+PROXYLESS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 
 
 @asynccontextmanager
@@ -27,21 +28,27 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     leaves = agent.http.api.share(create_leaf_certificates)
     queries: SharedQueries = {}
 
-    async def serve_xds(stream: Call) -> None:
+    async def serve_xds(module: str, stream: Call) -> None:
         try:
-            xds = await load_module(f"{FEATURE.package}.xds.server")
+            sessions = await load_module(f"{FEATURE.package}.xds.{module}")
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
-        await xds.XdsServer(
-            caller=xds.Caller(agent.delegate, leaves, options.datacenter, options.node_name),
+        reads = await load_module(f"{FEATURE.package}.xds.reads")
+        server = sessions.XdsServer(
+            caller=reads.Caller(agent.delegate, leaves, options.datacenter, options.node_name),
             local=agent.local,
             identities=agent.mode.identities,
             access=agent.access,
-            dns_domain=options.domain.strip("."),
+            dns=lambda: reads.DnsRules(
+                options.domain.strip("."), agent.options.dns_config.only_passing, options.translate_wan_addrs
+            ),
+            is_leaving=lambda: agent.is_leaving,
             queries=queries,
-        ).serve(stream)
+        )
+        await sessions.serve(server, stream)
 
-    agent.add_grpc_handler(XDS_PATH, serve_xds)
+    agent.add_grpc_handler(XDS_PATH, partial(serve_xds, "server"))
+    agent.add_grpc_handler(PROXYLESS_PATH, partial(serve_xds, "proxyless"))
     if options.auto_encrypt.allow_tls:
         agent.start_task(partial(trust_issued_certificates, agent.delegate, agent.certificates))
     if options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file:

@@ -12,6 +12,9 @@ CONNECT: Final = Group(
     {
         "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh", _PACKAGE),
         "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS", _PACKAGE),
+        "grpc-bootstrap": LazyCommand(
+            "connect_grpc:GRPC_BOOTSTRAP", "Prints the file with which gRPC clients resolve xds:///SERVICE at the agent", _PACKAGE
+        ),
         "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or an ingress gateway", _PACKAGE),
     },
     examples=(

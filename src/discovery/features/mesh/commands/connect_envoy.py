@@ -6,7 +6,7 @@ import shutil
 import ssl
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
@@ -75,9 +75,8 @@ def _validate_flags(args: Arguments) -> None:
 
 
 def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
-    agent = client.get("/v1/agent/self", accept=(200, 403))
-    options = agent.json()["DebugConfig"] if agent.status == 200 else {}
-    grpc = args.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR") or _find_grpc_address(client, options)
+    options = read_agent_options(client)
+    grpc = find_grpc_address(args, client, lambda: options)
     agent_tls, admin_address = _build_agent_tls(args, client, grpc), parse_address(args.text("admin-bind"))
     registration = client.get(f"/v1/agent/service/{_find_proxy_id(args, client)}").json()
     service = msgspec.convert(registration, NodeService)
@@ -185,9 +184,17 @@ def _read_entry(client: Client, kind: str, name: str) -> Json:
 # --- Connection to the agent ------------------------------------------------------------------------------------------
 
 
-def _find_grpc_address(client: Client, options: Json) -> str:
-    """Return the URL of the agent's gRPC port. `options` is empty if the token may not read them."""
-    host = client.endpoint.host or LOOPBACK
+def read_agent_options(client: Client) -> Json:
+    """Return the `DebugConfig` of the agent. It is empty if the token may not read it."""
+    agent = client.get("/v1/agent/self", accept=(200, 403))
+    return agent.json()["DebugConfig"] if agent.status == 200 else {}
+
+
+def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[], Json]) -> str:
+    """Return the address or URL of the agent's gRPC port. Raises `CommandError` if the agent has none."""
+    if address := args.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR"):
+        return address
+    host, options = client.endpoint.host or LOOPBACK, read_options()
     if not options:
         print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
         return join_host_port(host, _GRPC_PORT)
@@ -198,20 +205,28 @@ def _find_grpc_address(client: Client, options: Json) -> str:
             hosts, http_hosts = ([urlsplit(url).hostname or "" for url in each] for each in (urls, options["HTTPAddrs"]))
             is_shared = {host, ALL_ADDRESSES, "::"}.intersection(hosts) or hosts == http_hosts
             return f"{scheme}://{join_host_port(host if is_shared else hosts[0], options[f'{name}Port'])}"
-    raise CommandError(
-        f"The agent has no gRPC port, which Envoy needs. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent."
-    )
+    raise CommandError(f"The agent has no gRPC port. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent.")
 
 
-def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | None:
-    """Return the transport socket for the gRPC port. An address without a scheme uses TLS if HTTP does, or if it has a CA."""
+def find_grpc_authorities(args: Arguments, client: Client, address: str) -> tuple[str, str] | None:
+    """Return the file and the directory with the authorities of the gRPC port, which may be empty, or None if it has no TLS.
+
+    An address without a scheme uses TLS if HTTP does, or if it has a CA.
+    """
     ca_file = args.text("grpc-ca-file") or os.environ.get("CONSUL_GRPC_CACERT", "")
     ca_path = args.text("grpc-ca-path") or os.environ.get("CONSUL_GRPC_CAPATH", "")
     if not (address.startswith("https://") or ("://" not in address and (client.endpoint.tls or ca_file or ca_path))):
         return None
     files = resolve_tls_files(args)
-    authorities = _read_authorities(ca_file, ca_path) or _read_authorities(files.ca_file, files.ca_path)
-    authorities = authorities or _read_authorities(ssl.get_default_verify_paths().cafile or "", "")
+    return (ca_file, ca_path) if ca_file or ca_path else (files.ca_file, files.ca_path)
+
+
+def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | None:
+    """Return the transport socket for the gRPC port."""
+    if (sources := find_grpc_authorities(args, client, address)) is None:
+        return None
+    files = resolve_tls_files(args)
+    authorities = _read_authorities(*sources) or _read_authorities(ssl.get_default_verify_paths().cafile or "", "")
     if not authorities:
         raise CommandError("The gRPC port uses TLS, but no CA is known. Pass -grpc-ca-file.")
     # Without the name, any owner of a certificate from the same CA could receive the token.
@@ -255,6 +270,12 @@ def _execute(program: str, bootstrap: str, arguments: Sequence[str], environment
         os.execve(program, [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments], environment)
 
 
+GRPC_FLAGS: Final = (
+    Flag("grpc-addr", help="Address and port of the agent's gRPC interface, optionally with `http://`, `https://` or "
+         "`unix://`. Default: CONSUL_GRPC_ADDR, or the one that the agent reports."),
+    Flag("grpc-ca-file", help="File with the trusted CA certificates for gRPC. Default: CONSUL_GRPC_CACERT, or -ca-file."),
+    Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
+)  # fmt: skip
 _FLAGS_WITHOUT_EFFECT: Final = (
     Flag("envoy-version", help="Version of Envoy. It has no effect."),
     Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: the version of Envoy is not checked."),
@@ -283,10 +304,7 @@ ENVOY: Final = Action(
         Flag("admin-bind", help="Address and port of Envoy's admin interface, which has no access control.",
              default="localhost:19000"),
         Flag("admin-access-log-path", help="File for the access log of the admin interface.", default="/dev/null"),
-        Flag("grpc-addr", help="Address and port of the agent's gRPC interface, optionally with `http://`, `https://` or "
-             "`unix://`. Default: CONSUL_GRPC_ADDR, or the one that the agent reports."),
-        Flag("grpc-ca-file", help="File with the trusted CA certificates for gRPC. Default: CONSUL_GRPC_CACERT, or -ca-file."),
-        Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
+        *GRPC_FLAGS,
         Flag("no-central-config", FlagType.BOOL, "Whether to build the configuration without reading config entries."),
         Flag("prometheus-scrape-path", help="Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
         Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote
 
-from discovery.model.discovery_chain import Chain, ChainNode
+from discovery.model.discovery_chain import Chain, ChainNode, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.proxy_values import HOST_NAME, check_load_balancer
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
@@ -53,6 +53,13 @@ def get_cluster_name(chain: Chain, node: ChainNode) -> str:
     return (f"{chain.customization_hash}~" if chain.customization_hash else "") + name
 
 
+def list_targets(chain: Chain, node: ChainNode) -> list[ChainTarget]:
+    """Return the target of a resolver, and then its failover targets."""
+    resolver = node.resolver
+    assert resolver is not None
+    return [chain.targets[key] for key in (resolver.target, *(resolver.failover.targets if resolver.failover else ()))]
+
+
 def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
     """Return the clusters and endpoints of a chain. `config` is that of the upstream. Raises `ValueError`."""
     chain, resources = destination.chain, Resources()
@@ -60,7 +67,7 @@ def build_clusters(inputs: Inputs, destination: Destination, config: Json | None
         if (resolver := node.resolver) is None:
             continue
         name = get_cluster_name(chain, node)
-        targets = [chain.targets[key] for key in (resolver.target, *(resolver.failover.targets if resolver.failover else ()))]
+        targets = list_targets(chain, node)
         resources.clusters[name] = {
             "name": name,
             "type": "EDS",
@@ -135,25 +142,34 @@ def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bo
     return Endpoint(host, port, is_healthy, min(max(1, weight), _MAX_WEIGHT))
 
 
-def _add_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> None:
-    """Add the endpoints of a cluster. Each failover target has the next priority."""
-    # Envoy uses only the first occurrence of an address. That must be a healthy one, if there is any.
+def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> list[list[Endpoint]]:
+    """Return the endpoints of each target without invalid and repeated addresses, for which clients would reject them all."""
+    # Of the occurrences of an address, a healthy one remains, if there is any.
     candidates = [(priority, endpoint) for priority, endpoints in enumerate(targets) for endpoint in endpoints]
     unique: dict[tuple[str, int], tuple[int, Endpoint]] = {}
     for priority, endpoint in sorted(candidates, key=lambda candidate: not candidate[1].is_healthy):
-        unique.setdefault((endpoint.host, endpoint.port), (priority, endpoint))
-    groups: list[Json] = [{"priority": priority, "lb_endpoints": []} for priority in range(len(targets))]
-    for priority, endpoint in sorted(unique.values()):
-        # One invalid address would make Envoy reject all endpoints.
         if is_ip_address(endpoint.host) and 0 < endpoint.port < 2**16:
-            groups[priority]["lb_endpoints"].append(_build_endpoint(endpoint))
+            host = ip_address(endpoint.host).compressed if ":" in endpoint.host else endpoint.host
+            unique.setdefault((host, endpoint.port), (priority, endpoint))
         else:
             resources.problems.append(f"an instance of {cluster} is not used, register it with an IP address and a port")
+    selected: list[list[Endpoint]] = [[] for _ in targets]
+    for priority, endpoint in sorted(unique.values()):
+        selected[priority].append(endpoint)
+    return selected
+
+
+def _add_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> None:
+    """Add the endpoints of a cluster. Each failover target has the next priority."""
+    groups = [
+        {"priority": priority, "lb_endpoints": list(map(build_endpoint, endpoints))}
+        for priority, endpoints in enumerate(select_endpoints(resources, cluster, targets))
+    ]
     policy = {"overprovisioning_factor": _OVERPROVISIONING_PERCENT}
     resources.endpoints[cluster] = {"cluster_name": cluster, "endpoints": groups, "policy": policy}
 
 
-def _build_endpoint(endpoint: Endpoint) -> Json:
+def build_endpoint(endpoint: Endpoint) -> Json:
     return {
         "endpoint": {"address": build_address(endpoint.host, endpoint.port)},
         "health_status": "HEALTHY" if endpoint.is_healthy else "UNHEALTHY",

@@ -17,7 +17,12 @@ import envoy.extensions.filters.network.rbac.v3.rbac_pb2
 import envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2
 import envoy.extensions.transport_sockets.tls.v3.tls_pb2
 import envoy.extensions.upstreams.http.v3.http_protocol_options_pb2  # noqa: F401
-from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
+from envoy.service.discovery.v3.discovery_pb2 import (
+    DeltaDiscoveryRequest,
+    DeltaDiscoveryResponse,
+    DiscoveryRequest,
+    DiscoveryResponse,
+)
 from google.protobuf.any_pb2 import Any
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
@@ -52,7 +57,7 @@ Snapshot: TypeAlias = Mapping[str, Mapping[str, Resource]]
 
 
 class Request(NamedTuple):
-    """`DeltaDiscoveryRequest`. `error` is None, unless the proxy rejects the response with `nonce`."""
+    """`DeltaDiscoveryRequest` or `DiscoveryRequest`. `error` is None, unless the client rejects the response with `nonce`."""
 
     type: str
     proxy_id: str = ""
@@ -61,6 +66,8 @@ class Request(NamedTuple):
     initial_versions: Mapping[str, str] = {}
     nonce: str = ""
     error: str | None = None
+    token: str = ""
+    has_resources: bool = False
 
 
 class Response(NamedTuple):
@@ -86,6 +93,29 @@ def decode_request(data: bytes) -> Request:
     return Request(request.type_url, request.node.id, tuple(added), tuple(removed), dict(versions), request.response_nonce, error)
 
 
+def decode_full_request(data: bytes) -> Request:
+    """Decode a request of the variant "state of the world". `subscribe` has all wanted names. Raises `GrpcError`."""
+    try:
+        request = DiscoveryRequest.FromString(data)
+    except DecodeError:
+        raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DiscoveryRequest") from None
+    check_name_count(len(request.resource_names))
+    metadata = request.node.metadata.fields
+    return Request(
+        request.type_url,
+        subscribe=tuple(request.resource_names),
+        nonce=request.response_nonce,
+        error=request.error_detail.message if request.HasField("error_detail") else None,
+        token=metadata["token"].string_value if "token" in metadata else "",
+        has_resources=bool(request.version_info),
+    )
+
+
+def encode_full_response(kind: str, nonce: str, resources: Iterable[Resource]) -> bytes:
+    packed = [Any(type_url=kind, value=resource.data) for resource in resources]
+    return bytes(DiscoveryResponse(type_url=kind, version_info=nonce, nonce=nonce, resources=packed).SerializeToString())
+
+
 def check_name_count(count: int) -> None:
     if count > MAX_NAMES:
         raise GrpcError(Status.RESOURCE_EXHAUSTED, f"the proxy names {count} resources, expected at most {MAX_NAMES}")
@@ -105,7 +135,7 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
     for kind, group in zip(TYPES, groups, strict=True):
         for name, content in group.items():
             try:
-                snapshot[kind][name] = _encode(kind, content, previous.get(kind, {}).get(name))
+                snapshot[kind][name] = encode_resource(kind, content, previous.get(kind, {}).get(name))
             except ParseError as error:
                 resources.problems.append(f"{name} is not sent, correct its settings: {error}")
                 if kind == ROUTES:
@@ -115,10 +145,11 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
 
 def encode_closed_routes(name: str) -> Resource:
     """Return a route table that refuses all requests. Unlike other resources, a route table cannot be removed."""
-    return _encode(ROUTES, build_closed_route_table(name), None)
+    return encode_resource(ROUTES, build_closed_route_table(name))
 
 
-def _encode(kind: str, content: Json, previous: Resource | None) -> Resource:
+def encode_resource(kind: str, content: Json, previous: Resource | None = None) -> Resource:
+    """Encode a resource, unless `previous` has the same content. Raises `ParseError`."""
     # Protobuf does not guarantee the same bytes after a restart of the agent, but the version must be the same.
     version = hashlib.sha256(json.encode(content, order="deterministic")).hexdigest()[:32]
     if previous is not None and previous.version == version:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
@@ -36,7 +36,13 @@ class Query(Generic[T]):
     @property
     def is_refused(self) -> bool:
         """Whether the token was never allowed to read the value. A later refusal concerns the token, which its stream checks."""
-        return self.value is None and self.error is not None and is_refusal(self.error)
+        return self.value is None and self.error is not None and is_lasting_refusal(self.error)
+
+    def get(self) -> T | None:
+        """Return the value, or None while the first read runs. Raises the last error if no read has succeeded."""
+        if self.value is None and self.error is not None:
+            raise self.error.with_traceback(None)
+        return self.value
 
     def stop(self) -> None:
         cancel_task(self._task)
@@ -46,7 +52,7 @@ class Query(Generic[T]):
             partial(self._update, read),
             _PACING,
             lambda error, _: self._publish(self.value, RequestFailed(describe_error(error))),
-            is_refusal=lambda error: self.value is None and is_refusal(error),
+            is_refusal=lambda error: self.value is None and is_lasting_refusal(error),
         )
 
     async def _update(self, read: Callable[[int], Awaitable[tuple[int, T]]], index: int) -> int:
@@ -73,6 +79,34 @@ class Query(Generic[T]):
 SharedQueries: TypeAlias = dict[Hashable, Query[Any]]
 
 
+class _DerivedQuery(Query[T]):
+    """Value that `compute` derives from further queries, again after each change of them."""
+
+    def __init__(self, shared: SharedQueries, compute: Callable[["QuerySet", T | None], Awaitable[T | None]]) -> None:
+        self._inputs = QuerySet(shared)
+        super().__init__(partial(self._compute, compute))
+
+    def stop(self) -> None:
+        super().stop()
+        self._inputs.close()
+
+    async def _compute(self, compute: Callable[["QuerySet", T | None], Awaitable[T | None]], index: int) -> tuple[int, T]:
+        while True:
+            if index:
+                await self._inputs.changed.wait()
+            index += 1
+            self._inputs.changed.clear()
+            self._inputs.mark_unused()
+            try:
+                value = await compute(self._inputs, self.value)
+            except DiscoveryError as error:
+                self._publish(self.value, error)
+                continue
+            if value is not None:
+                self._inputs.release_unused()
+                return index, value
+
+
 class QuerySet:
     """Queries of one proxy. `changed` is set when one of them has a new result."""
 
@@ -84,9 +118,23 @@ class QuerySet:
 
     def watch(self, read: Callable[Concatenate[int, P], Awaitable[tuple[int, T]]], *args: P.args, **kwargs: P.kwargs) -> Query[T]:
         """Return the query with this function and these arguments. Start it if no proxy uses it yet."""
-        key = (read, args, *kwargs.items())
+        return self._subscribe((read, args, *kwargs.items()), lambda: Query(lambda index: read(index, *args, **kwargs)))
+
+    def derive(
+        self, compute: Callable[Concatenate["QuerySet", T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
+    ) -> Query[T]:
+        """Return a query like `watch`, whose function watches further ones.
+
+        It receives its own queries and its previous value. It returns None if it has no new value, or raises `DiscoveryError`.
+        """
+        return self._subscribe(
+            (compute, args, *kwargs.items()),
+            lambda: _DerivedQuery[T](self._shared, lambda queries, previous: compute(queries, previous, *args, **kwargs)),
+        )
+
+    def _subscribe(self, key: Hashable, start: Callable[[], Query[T]]) -> Query[T]:
         if key not in self._shared:
-            self._shared[key] = Query(lambda index: read(index, *args, **kwargs))
+            self._shared[key] = start()
         self._shared[key].subscribers.add(self.changed)
         self._subscribed.add(key)
         self._used.add(key)

@@ -7,6 +7,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
+from discovery.dns.addresses import select_named_port
+from discovery.dns.answers import filter_healthy
+from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.envoy.clusters import to_endpoint
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint, Intentions
 from discovery.features.mesh.envoy.values import Json
@@ -28,6 +31,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.model.panic_threshold import apply_panic_threshold
 from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode
 from discovery.tasks import in_batches
 from discovery.transport.filtering import apply_filter
@@ -72,6 +76,14 @@ class Overrides(NamedTuple):
     datacenter: str = ""
     protocol: str = ""
     connect_timeout_ms: int = 0
+
+
+class DnsRules(NamedTuple):
+    """Options of the agent with which DNS selects instances and addresses."""
+
+    domain: str
+    only_passing: bool
+    translate_wan_addrs: bool
 
 
 async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:
@@ -133,6 +145,25 @@ async def read_endpoints(
     return reply.index, await _to_endpoints(
         instances, only_passing=subset.only_passing, is_remote=datacenter != caller.datacenter
     )
+
+
+async def read_instances(
+    index: int, caller: Caller, lookup: ServiceLookup, subset: ResolverSubset, rules: DnsRules
+) -> tuple[int, list[Endpoint]]:
+    """Read the instances that DNS would return, with their own ports. Only the panic threshold adds unhealthy ones."""
+    tags = [lookup.tag] if lookup.tag else None
+    options = caller.build_options(index, lookup.datacenter)
+    request = r.ServiceSpecificRequest(service_name=lookup.service, service_tags=tags, tag_filter=bool(tags), **options)
+    reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    matching = await apply_filter(subset.filter, CheckServiceNode, reply.nodes)
+    only_passing = rules.only_passing or subset.only_passing
+    instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=only_passing))
+    if lookup.port_name:
+        instances = list(select_named_port(instances, lookup.port_name))
+    is_remote = rules.translate_wan_addrs and lookup.datacenter != caller.datacenter
+    endpoints = await _to_endpoints(instances, only_passing=only_passing, is_remote=is_remote)
+    # A weight of 0 excludes an instance too.
+    return reply.index, [endpoint for endpoint in endpoints if endpoint.is_healthy or is_panic]
 
 
 async def read_prepared_query(

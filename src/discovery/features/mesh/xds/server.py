@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from discovery.acl.identity import Identity, TokenUnknown, is_refusal
+from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
@@ -26,19 +27,19 @@ from discovery.wire.grpc import GrpcError, Status
 from .collector import Collector, get_service_name
 from .messages import LISTENERS, SECRETS, Request, Snapshot, decode_request, encode_resources, encode_response
 from .queries import QuerySet, SharedQueries
-from .reads import Caller
+from .reads import Caller, DnsRules
 from .subscriptions import Subscriptions
 
 _log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
 
-_THREAD: Final = ThreadPoolExecutor(1, "xds")
+THREAD: Final = ThreadPoolExecutor(1, "xds")
 """Builds and encodes resources. With many upstreams or instances, this takes too long for the event loop."""
 _REGISTRATION_SECONDS: Final = 300.0
 """Time for which a stream waits until its proxy is registered."""
-_RETENTION_SECONDS: Final = 300.0
+RETENTION_SECONDS: Final = 300.0
 """Time for which the queries of a closed stream continue, so that its proxy can restart while the servers are away."""
-_TOKEN_CHECK_SECONDS: Final = 60.0
+TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
 _LOADING_SECONDS: Final = 3.0
 """Time for which a new stream waits for slow upstreams, before it sends the other resources."""
@@ -51,16 +52,18 @@ class XdsServer(NamedTuple):
     local: LocalState
     identities: Identities
     access: AccessOptions
-    dns_domain: str
+    dns: Callable[[], DnsRules]
+    is_leaving: Callable[[], bool]
     queries: SharedQueries
 
-    async def serve(self, stream: Call) -> None:
-        """Serve a call of `DeltaAggregatedResources`. Raises `GrpcError`."""
-        try:
-            await _Session(self, stream).run()
-        except GrpcError as error:
-            _limited_log.warning("xDS stream refused", error=str(error))
-            raise
+
+async def serve(server: XdsServer, stream: Call) -> None:
+    """Serve a call of `DeltaAggregatedResources`. Raises `GrpcError`."""
+    try:
+        await _Session(server, stream).run()
+    except GrpcError as error:
+        _limited_log.warning("xDS stream refused", error=str(error))
+        raise
 
 
 class _Session:
@@ -89,7 +92,7 @@ class _Session:
             loops = (self._watch_registration(), self._receive_requests(), self._update_on_changes())
             await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
         finally:
-            asyncio.get_running_loop().call_later(_RETENTION_SECONDS, self._queries.close)
+            asyncio.get_running_loop().call_later(RETENTION_SECONDS, self._queries.close)
             await tasks.cancel_all()
 
     # --- Registration and token ---------------------------------------------------------------------------------------
@@ -122,7 +125,7 @@ class _Session:
         except TokenUnknown as error:
             raise GrpcError(Status.UNAUTHENTICATED, error.text) from None
         except DiscoveryError as error:
-            raise GrpcError(Status.PERMISSION_DENIED if is_refusal(error) else Status.UNAVAILABLE, error.text) from None
+            raise GrpcError(Status.PERMISSION_DENIED if is_lasting_refusal(error) else Status.UNAVAILABLE, error.text) from None
         return identity
 
     async def _authorize(self, service: NodeService) -> Identity:
@@ -174,7 +177,7 @@ class _Session:
             try:
                 if has_changed or caller != previous or not self._snapshot:
                     await self._update(caller, identity, may_wait=not self._snapshot and loop.time() < loading_ends)
-                idle_seconds = _TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
+                idle_seconds = TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
                 with suppress(TimeoutError):
                     async with asyncio.timeout(idle_seconds if self._snapshot else _LOADING_SECONDS):
                         await changed.wait()
@@ -186,7 +189,7 @@ class _Session:
         collector = Collector(self._queries, caller, identity.authorizer, self._service)
         inputs: SidecarInputs | IngressInputs | None
         if self._service.kind == INGRESS:
-            inputs = await collector.collect_ingress(self._server.dns_domain)
+            inputs = await collector.collect_ingress(self._server.dns().domain)
         else:
             inputs = await collector.collect_sidecar(
                 allows_by_default=self._server.access.connects_by_default(identity.authorizer)
@@ -195,7 +198,7 @@ class _Session:
             self._queries.release_unused()
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if inputs is not None and not (may_wait and self._queries.is_loading()):
-            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(_THREAD, _build, inputs, self._snapshot)
+            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(THREAD, _build, inputs, self._snapshot)
             self._is_complete = collector.is_complete or bool(inputs.common.refusals) or not self._snapshot[LISTENERS]
             self._send_responses()
             problems.update(found)

@@ -1,0 +1,131 @@
+"""Resources of gRPC clients that balance their calls themselves, without a proxy.
+
+gRPC understands a part of Envoy's API. It skips most fields that it does not know, but rejects some values that Envoy accepts.
+Sources: gRFC A27 (clusters and endpoints), A28 (routes), A31 (timeouts), A42 (hashing) and A44 (retries).
+"""
+
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Final
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
+
+from .clusters import build_endpoint, get_cluster_name, list_targets, select_endpoints
+from .inputs import Destination, Endpoint, Resources
+from .listeners import build_http_manager
+from .routes import ALL_PATHS, build_route_table, build_routes
+from .values import FROM_AGENT, Json
+
+_HASHING_POLICIES: Final = ("ring_hash", "maglev")
+_RETRIED_STATUSES: Final = {"cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"}
+
+
+def build_resources(name: str, destination: Destination) -> Resources:
+    """Return the resources of `xds:///NAME`. Omit the endpoints that are not known. Raises `ValueError`."""
+    # Names with different tags have the same chain, but need clusters of their own.
+    chain = replace(destination.chain, customization_hash=quote(name))
+    chain = replace(chain, nodes={key: _resolve_methods(node) for key, node in chain.nodes.items()})
+    resources = Resources(listeners={name: _build_listener(name, [_limit_duration(route) for route in build_routes(chain)])})
+    resources.problems += [f"{setting} has no effect without a proxy" for setting in sorted(set(_find_ignored_settings(chain)))]
+    for node in chain.nodes.values():
+        if node.resolver is None:
+            continue
+        cluster, is_hashed = get_cluster_name(chain, node), (node.load_balancer or {}).get("Policy") in _HASHING_POLICIES
+        resources.clusters[cluster] = build_cluster(cluster, is_hashed=is_hashed)
+        targets = {target.id: destination.endpoints[target.id] for target in list_targets(chain, node)}
+        # As in prepared queries, a target with a healthy instance precedes one that has only those of the panic threshold.
+        keys = sorted(targets, key=lambda key: not any(endpoint.is_healthy for endpoint in targets[key] or ()))
+        usable = zip(keys, select_endpoints(resources, cluster, [targets[key] or [] for key in keys]), strict=True)
+        # gRPC rejects a gap between priorities.
+        groups = [
+            {**group, "priority": priority}
+            for priority, (key, endpoints) in enumerate(pair for pair in usable if pair[1])
+            for group in _group_by_weight(key, endpoints, is_hashed=is_hashed)
+        ]
+        if groups or None not in targets.values():
+            resources.endpoints[cluster] = {"cluster_name": cluster, "endpoints": groups}
+    return resources
+
+
+def build_closed_resources(name: str) -> Resources:
+    """Return resources with which calls fail at once. Without a listener, they would fail only after 15 s."""
+    cluster = f"{quote(name)}~refused"
+    return Resources(
+        listeners={name: _build_listener(name, [{"match": ALL_PATHS, "route": {"cluster": cluster}}])},
+        clusters={cluster: build_cluster(cluster)},
+        endpoints={cluster: {"cluster_name": cluster}},
+    )
+
+
+def build_cluster(name: str, *, is_hashed: bool = False) -> Json:
+    policy = "RING_HASH" if is_hashed else "ROUND_ROBIN"
+    # Without a threshold, a client fails the calls beyond 1,024 open ones.
+    limits = {"thresholds": [{"max_requests": 2**31 - 1}]}
+    source = {"eds_config": FROM_AGENT}
+    return {"name": name, "type": "EDS", "eds_cluster_config": source, "lb_policy": policy, "circuit_breakers": limits}
+
+
+def _build_listener(name: str, routes: list[Json]) -> Json:
+    manager = build_http_manager(name, build_route_table(name, routes))
+    return {"name": name, "api_listener": {"api_listener": manager["typed_config"]}}
+
+
+def _group_by_weight(target: str, endpoints: list[Endpoint], *, is_hashed: bool) -> Iterator[Json]:
+    """Yield the localities of a target. Round robin considers only their weights, and hashing also those of the endpoints."""
+
+    def get_weight(endpoint: Endpoint) -> int:
+        return 1 if is_hashed else endpoint.weight
+
+    for weight, group in groupby(sorted(endpoints, key=get_weight), get_weight):
+        members = [build_endpoint(endpoint._replace(is_healthy=True)) for endpoint in group]
+        locality = {"zone": target, "sub_zone": f"weight-{weight}"}
+        yield {"locality": locality, "load_balancing_weight": weight * len(members), "lb_endpoints": members}
+
+
+def _resolve_methods(node: ChainNode) -> ChainNode:
+    """Decide the conditions on the HTTP method, which not all clients evaluate. A call is always a POST."""
+
+    def resolve(route: ChainRoute) -> Iterator[ChainRoute]:
+        match = route.definition.match
+        if match is None or match.http is None or not match.http.methods:
+            yield route
+        elif "POST" in match.http.methods:
+            match = replace(match, http=replace(match.http, methods=None))
+            yield replace(route, definition=replace(route.definition, match=match))
+
+    return node if node.routes is None else replace(node, routes=[each for route in node.routes for each in resolve(route)])
+
+
+def _limit_duration(route: Json) -> Json:
+    """Copy the timeout of a route to the field that gRPC reads."""
+    timeout = route["route"].get("timeout")
+    return {**route, "route": {**route["route"], "max_stream_duration": {"max_stream_duration": timeout}}} if timeout else route
+
+
+def _find_ignored_settings(chain: Chain) -> Iterator[str]:
+    for node in chain.nodes.values():
+        balancer = node.load_balancer or {}
+        settings: dict[str, object] = {
+            "the Policy least_request": balancer.get("Policy") == "least_request",
+            "RingHashConfig": balancer.get("RingHashConfig"),
+            "hashing by other fields than headers": any(
+                each.get("Field") != "header" for each in balancer.get("HashPolicies") or ()
+            ),
+        }
+        yield from (name for name, value in settings.items() if value)
+        yield from (name for split in node.splits or () for name in split.definition or ())
+        for route in node.routes or ():
+            if (to := route.definition.destination) is not None:
+                settings = {
+                    "PrefixRewrite": to.prefix_rewrite,
+                    "IdleTimeout": to.idle_timeout,
+                    "RequestHeaders": to.request_headers,
+                    "ResponseHeaders": to.response_headers,
+                    "RetryOnConnectFailure": to.retry_on_connect_failure,
+                    "RetryOnStatusCodes": to.retry_on_status_codes,
+                    "RetryOn with other values than statuses of gRPC": set(to.retry_on or ()) - _RETRIED_STATUSES,
+                }
+                yield from (name for name, value in settings.items() if value)

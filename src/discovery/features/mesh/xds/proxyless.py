@@ -1,0 +1,292 @@
+"""Streams of gRPC clients that resolve `xds:///NAME` at the agent.
+
+A client asks for the listener NAME, then for the clusters of its routes, and then for their endpoints. It uses the variant
+"state of the world" of xDS: each request lists all wanted names of a type, and a listener or cluster that a response omits
+is deleted. All streams with the same token and name share one set of encoded resources.
+
+A client continues with its last resources when its stream fails. So an error ends the stream only if the client has nothing yet,
+and its calls then fail with the text of that error. Later, a refusal removes the instances, and an outage changes nothing.
+"""
+
+import asyncio
+import logging
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import count
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import TokenUnknown, is_lasting_refusal
+from discovery.acl.permissions import NODE, Access
+from discovery.dns.names import ServiceLookup, Zones, classify
+from discovery.features.mesh.envoy.inputs import Destination, Endpoint
+from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources
+from discovery.model.dns_name import parse_name
+from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.tasks import BackgroundTasks, Pauses
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
+
+from . import reads
+from .messages import (
+    CLUSTERS,
+    ENDPOINTS,
+    LISTENERS,
+    Request,
+    Resource,
+    Snapshot,
+    decode_full_request,
+    encode_full_response,
+    encode_resource,
+    encode_resources,
+)
+from .queries import QuerySet
+from .server import RETENTION_SECONDS, THREAD, TOKEN_CHECK_SECONDS, XdsServer
+
+_log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
+
+MAX_LISTENERS: Final = 100
+"""Names that one stream can resolve. Current clients have a stream for each name."""
+_MAX_CLUSTERS: Final = 1000
+_MAX_QUERIES: Final = 30_000
+"""Limit for the queries of all streams, beyond which no further name is resolved."""
+_NAME: Final = re.compile(r"[\w-]{1,128}(\.[\w-]{1,128}){0,9}\.?", re.ASCII)
+_RETRY_SECONDS: Final = 1.0
+_WAITING_SECONDS: Final = 5.0
+"""Time for which the calls of a new client wait for the servers, before they fail."""
+_RECONNECT_SECONDS: Final = 30.0
+"""Time for which a client that reconnects does not lose all instances: a restarted agent must register and check them again."""
+
+
+class _Resolution(NamedTuple):
+    """Encoded resources of a name. `empty` has the clusters without an instance."""
+
+    snapshot: Snapshot
+    empty: frozenset[str] = frozenset()
+    problems: frozenset[str] = frozenset()
+
+
+def parse_lookup(name: str, domain: str) -> ServiceLookup:
+    """Return what a name selects: a service, or its DNS name with or without the domain. Raises `InvalidRequest`."""
+    labels, zone = name.removesuffix(".").split("."), parse_name(domain)
+    if _NAME.fullmatch(name):
+        if len(labels) == 1:
+            return ServiceLookup(labels[0])
+        full = tuple(label.encode() for label in labels)
+        lookup = classify(full if Zones(zone).find(full) else (*full, *zone), Zones(zone))
+        if isinstance(lookup, ServiceLookup) and not (lookup.connect or lookup.ingress):
+            # DNS disregards the letter case, but the rules of a token do not.
+            spelling = next((label for label in reversed(labels) if label.lower() == lookup.service), lookup.service)
+            return replace(lookup, service=spelling)
+    raise InvalidRequest(f"cannot resolve {name[:100]!r}, expected xds:///SERVICE or xds:///[TAG.]SERVICE.service[.DATACENTER]")
+
+
+async def _resolve(
+    queries: QuerySet, previous: _Resolution | None, caller: reads.Caller, name: str, rules: reads.DnsRules, reads_nodes: bool
+) -> _Resolution | None:
+    """Return the resources of a name, or None while they are unknown. Raises `DiscoveryError` if that is due to an error."""
+    lookup = parse_lookup(name, rules.domain)
+    chain = queries.watch(reads.read_chain, caller, lookup.service, reads.Overrides(lookup.datacenter)).get()
+    if chain is None:
+        return None
+    targets = {
+        key: queries.watch(
+            reads.read_instances,
+            caller,
+            replace(lookup, service=target.service, datacenter=target.datacenter),
+            target.subset,
+            rules,
+        )
+        for key, target in chain.targets.items()
+        if not target.peer
+    }
+    endpoints: dict[str, list[Endpoint] | None] = {key: targets[key].value if key in targets else [] for key in chain.targets}
+    primaries = [targets.get(node.resolver.target) for node in chain.nodes.values() if node.resolver]
+    # A failover target must not get calls only because it has replied first.
+    if previous is None and any(query and query.value is None and query.error is None for query in primaries):
+        return None
+    problems = {f"query failed, will retry: {error}" for error in queries.list_errors()}
+    problems |= {f"{key} is not used: peers are not supported" for key in chain.targets.keys() - targets.keys()}
+    resolution = await asyncio.get_running_loop().run_in_executor(THREAD, _build, name, Destination(chain, endpoints), previous)
+    if resolution.empty and not reads_nodes:
+        problems.add("no healthy instance is visible; the token needs service:read on the services, and node:read on their nodes")
+    problems |= resolution.problems
+    for problem in sorted(problems - (previous.problems if previous else set())):
+        _log.warning("name for gRPC clients is not fully resolved", name=name, reason=problem)
+    if previous is None and not resolution.snapshot[ENDPOINTS]:
+        for query in targets.values():
+            query.get()
+        return None
+    return resolution._replace(problems=frozenset(problems))
+
+
+def _build(name: str, destination: Destination, previous: _Resolution | None) -> _Resolution:
+    try:
+        resources = build_resources(name, destination)
+    except ValueError as error:
+        resources = build_closed_resources(name)
+        resources.problems.append(f"all calls fail: {error}")
+    snapshot = encode_resources(resources, previous.snapshot if previous else {})
+    empty = frozenset(cluster for cluster, content in resources.endpoints.items() if not content.get("endpoints"))
+    return _Resolution(snapshot, empty, frozenset(resources.problems))
+
+
+class _Subscription:
+    """State of one type. `versions` has the wanted names, each with the version that this stream has sent, or an empty text."""
+
+    def __init__(self) -> None:
+        self.versions: dict[str, str] = {}
+        self.pending_nonce = ""
+
+
+async def serve(server: XdsServer, stream: Call) -> None:
+    """Serve a call of `StreamAggregatedResources`. Raises `GrpcError`."""
+    try:
+        await _Session(server, stream).run()
+    except GrpcError as error:
+        _log.warning("xDS stream of a gRPC client refused", client=stream.client, error=str(error))
+        raise
+
+
+class _Session:
+    """Stream of one client."""
+
+    def __init__(self, server: XdsServer, stream: Call) -> None:
+        self._server = server
+        self._stream = stream
+        self._queries = QuerySet(server.queries)
+        self._subscriptions = {kind: _Subscription() for kind in (LISTENERS, CLUSTERS, ENDPOINTS)}
+        self._resolutions: dict[str, _Resolution] = {}
+        self._errors: dict[str, DiscoveryError] = {}
+        self._nonces = map(str, count(1))
+        self._own_token = stream.metadata.token
+        self._has_resources = False
+        self._keeps_instances_until = 0.0
+        self._waits_until = asyncio.get_running_loop().time() + _WAITING_SECONDS
+
+    async def run(self) -> None:
+        tasks = BackgroundTasks()
+        try:
+            loops = (self._receive_requests(), self._update_on_changes())
+            await next(asyncio.as_completed([tasks.spawn(loop, expected=(GrpcError,)) for loop in loops]))
+        finally:
+            asyncio.get_running_loop().call_later(RETENTION_SECONDS if self._resolutions else 0, self._queries.close)
+            await tasks.cancel_all()
+
+    async def _receive_requests(self) -> None:
+        pauses = Pauses()
+        while (message := await self._stream.receive()) is not None:
+            self._apply(decode_full_request(message))
+            self._send_responses()
+            await pauses.pause_if_due()
+
+    def _apply(self, request: Request) -> None:
+        self._own_token = self._own_token or request.token
+        if (subscription := self._subscriptions.get(request.type)) is None:
+            return
+        if len(request.subscribe) > (limit := MAX_LISTENERS if request.type == LISTENERS else _MAX_CLUSTERS):
+            raise GrpcError(
+                Status.RESOURCE_EXHAUSTED, f"the client names {len(request.subscribe)} resources, expected at most {limit}"
+            )
+        if request.error is not None:
+            _log.error(
+                "gRPC client rejected an update, and continues without it", client=self._stream.client, error=request.error[:2000]
+            )
+        if request.has_resources and not self._has_resources:
+            self._has_resources, self._keeps_instances_until = True, asyncio.get_running_loop().time() + _RECONNECT_SECONDS
+        if request.type == LISTENERS and subscription.versions.keys() != set(request.subscribe):
+            self._queries.changed.set()
+        subscription.versions = {name: subscription.versions.get(name, "") for name in request.subscribe}
+        if request.nonce == subscription.pending_nonce:
+            subscription.pending_nonce = ""
+
+    def _send_responses(self) -> None:
+        # An agent that leaves takes its instances out of the catalog, although they continue to run.
+        if self._server.is_leaving():
+            return
+        names = self._subscriptions[LISTENERS].versions
+        resolutions = [self._resolutions[name] for name in names if name in self._resolutions]
+        for kind, subscription in self._subscriptions.items():
+            if subscription.pending_nonce or not resolutions or (kind != ENDPOINTS and len(resolutions) < len(names)):
+                continue
+            if resources := self._select_due(kind, subscription.versions, resolutions):
+                subscription.versions |= {name: resource.version for name, resource in resources.items()}
+                subscription.pending_nonce, self._has_resources = next(self._nonces), True
+                self._stream.send(encode_full_response(kind, subscription.pending_nonce, resources.values()))
+
+    def _select_due(self, kind: str, versions: Mapping[str, str], resolutions: list[_Resolution]) -> dict[str, Resource]:
+        known = {name: resource for resolution in resolutions for name, resource in resolution.snapshot[kind].items()}
+        changed = {name: known[name] for name, version in versions.items() if name in known and known[name].version != version}
+        if kind == ENDPOINTS:
+            if asyncio.get_running_loop().time() >= self._keeps_instances_until:
+                return changed
+            return {
+                name: each for name, each in changed.items() if versions[name] or not any(name in r.empty for r in resolutions)
+            }
+        if not changed and all(versions.values()):
+            return {}
+        # Calls still use a cluster that the routes have left, until the client no longer asks for it.
+        return {name: known.get(name) or encode_resource(CLUSTERS, build_cluster(name)) for name in versions}
+
+    async def _update_on_changes(self) -> None:
+        loop, changed, identities = asyncio.get_running_loop(), self._queries.changed, self._server.identities
+        await changed.wait()
+        while True:
+            changed.clear()
+            token = self._own_token or self._server.access.tokens.default
+            unsubscribe = identities.on_change(token, changed.set)
+            try:
+                await self._update(token)
+                self._send_responses()
+                must_retry = self._errors or loop.time() < self._keeps_instances_until
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_RETRY_SECONDS if must_retry else TOKEN_CHECK_SECONDS):
+                        await changed.wait()
+            finally:
+                unsubscribe()
+
+    async def _update(self, token: str) -> None:
+        errors = await self._read(token)
+        if errors and not self._has_resources and errors.keys() == self._subscriptions[LISTENERS].versions.keys():
+            error = next(iter(errors.values()))
+            if _get_status(error) != Status.UNAVAILABLE or asyncio.get_running_loop().time() >= self._waits_until:
+                raise GrpcError(_get_status(error), error.text)
+        for name, error in errors.items():
+            if _get_status(error) != Status.UNAVAILABLE:
+                self._resolutions[name] = _Resolution(encode_resources(build_closed_resources(name), {}))
+            if str(error) != str(self._errors.get(name)):
+                _log.warning(
+                    "name for a gRPC client is not resolved", client=self._stream.client, name=name[:100], error=error.text
+                )
+        self._errors = errors
+
+    async def _read(self, token: str) -> dict[str, DiscoveryError]:
+        """Take the latest resources of each name. Return the errors of the names that have none."""
+        server, errors = self._server, {}
+        try:
+            authorizer = (await server.identities.resolve(token)).authorizer
+        except DiscoveryError as error:
+            return dict.fromkeys(self._subscriptions[LISTENERS].versions, error)
+        caller = server.caller._replace(token=token, permissions=authorizer.key)
+        names = self._subscriptions[LISTENERS].versions
+        if len(server.queries) > _MAX_QUERIES and names.keys() - self._resolutions.keys():
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, "the agent resolves too many names, let its clients share tokens")
+        self._resolutions = {name: self._resolutions[name] for name in names if name in self._resolutions}
+        self._queries.mark_unused()
+        for name in names:
+            query = self._queries.derive(_resolve, caller, name, server.dns(), authorizer.allows_all(NODE, Access.READ))
+            if query.value is not None:
+                self._resolutions[name] = query.value
+            elif query.error is not None:
+                errors[name] = query.error
+        self._queries.release_unused()
+        return errors
+
+
+def _get_status(error: DiscoveryError) -> Status:
+    if is_lasting_refusal(error):
+        return Status.UNAUTHENTICATED if isinstance(error, TokenUnknown) else Status.PERMISSION_DENIED
+    return Status.INVALID_ARGUMENT if isinstance(error, InvalidRequest) else Status.UNAVAILABLE

@@ -1,0 +1,251 @@
+"""Real grpcio and grpc-go clients that resolve `xds:///NAME` at a client agent, with default deny. Go belongs to the long run."""
+
+import queue
+import signal
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+from envoy.config.cluster.v3.cluster_pb2 import Cluster as ClusterMessage
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+
+from discovery.dns.names import ServiceLookup
+from discovery.features.mesh.agent import PROXYLESS_PATH
+from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
+from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, parse_lookup
+from discovery.model.errors import InvalidRequest
+from tests.clients.go_suite import has_suitable_go
+from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
+from tests.cluster.test_grpc import NO_PROXY
+from tests.cluster.test_tls_agents import files
+from tests.namespaces import package_registries
+from tests.transport.certificates import Authority
+
+from .grpc_clients import GRPCIO, PROGRAMS, GrpcClient, add_instance
+from .proxies import ACL, Mesh
+
+READ_ALL = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+GRPC_GO = pytest.param("grpc-go", marks=[pytest.mark.long, pytest.mark.timeout(600)])
+
+
+@pytest.fixture(scope="module", params=["grpcio", GRPC_GO])
+def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Sequence[str]:
+    if request.param == "grpcio":
+        return GRPCIO
+    if not has_suitable_go(PROGRAMS):
+        pytest.skip("go is not in PATH, or older than tests/clients/grpc_client/go.mod requires")
+    path = tmp_path_factory.mktemp("go") / "client"
+    with package_registries():
+        subprocess.run(["go", "build", "-o", path], cwd=PROGRAMS, check=True)
+    return [str(path)]
+
+
+@pytest.fixture(scope="module")
+def cluster(program: Sequence[str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(Cluster(tmp_path_factory.mktemp("grpc"), 1, clients=1, flags=(ACL, "-grpc-port=8502"))) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def mesh(cluster: Cluster) -> Iterator[Mesh]:
+    with Mesh(cluster.clients[0]) as mesh:
+        yield mesh
+        assert [text for text in ("client rejected", "Traceback") if text in mesh.agent.log()] == []
+
+
+@pytest.fixture(scope="module")
+def client(mesh: Mesh, program: Sequence[str]) -> GrpcClient:
+    return GrpcClient(mesh, program, f"-token={create_token(mesh, 'reader', READ_ALL)['SecretID']}")
+
+
+def create_token(mesh: Mesh, policy: str, rules: str) -> dict:
+    mesh.api("PUT", "acl/policy", {"Name": policy, "Rules": rules})
+    return mesh.api("PUT", "acl/token", {"Policies": [{"Name": policy}]})
+
+
+def passing_check(service_id: str) -> dict:
+    return {"CheckID": service_id, "TTL": "1h", "Status": "passing"}
+
+
+@pytest.mark.parametrize(
+    ("name", "lookup"),
+    [
+        ("web", ServiceLookup("web")),
+        ("service", ServiceLookup("service")),
+        ("v2.Web.service", ServiceLookup("Web", "v2")),
+        ("web.service.dc2", ServiceLookup("web", "", "dc2")),
+        ("web.service.dc2.consul.", ServiceLookup("web", "", "dc2")),
+        ("rpc.port.web.service", ServiceLookup("web", port_name="rpc")),
+    ],
+)
+def test_names_are_those_of_dns(name: str, lookup: ServiceLookup) -> None:
+    assert parse_lookup(name, "consul") == lookup
+
+
+@pytest.mark.parametrize("name", ["", "*", "web:80", "web.dc2", "a.node", "a.query", "a.connect", "a..service", "é", "a" * 999])
+def test_other_names_are_refused(name: str) -> None:
+    with pytest.raises(InvalidRequest, match="expected xds:///SERVICE"):
+        parse_lookup(name, "consul")
+
+
+def test_calls_follow_weights_checks_and_maintenance(mesh: Mesh, client: GrpcClient) -> None:
+    for service_id, weight in (("web-a", 1), ("web-b", 1), ("web-c", 6)):
+        port = add_instance(mesh, service_id, Weights={"Passing": weight, "Warning": 0}, Check=passing_check(service_id))
+    # Either would make a client reject all endpoints.
+    mesh.api("PUT", "agent/service/register", {"ID": "named", "Name": "web", "Address": "web.example", "Port": 80})
+    mesh.api("PUT", "agent/service/register", {"ID": "twice", "Name": "web", "Port": port, "Weights": {"Passing": 6}})
+    client.expect("web", "web-a", "web-b", "web-c")
+    assert 520 < client.sample("web", 800)["web-c"] < 680
+    client.expect("b.web.service", "web-b")
+    with client.load_without_failures("web"):
+        for service_id in ("web-c", "twice"):
+            mesh.api("PUT", f"agent/service/maintenance/{service_id}?enable=true")
+        client.expect("web", "web-a", "web-b")
+        for status, instances in (("fail", ["web-a"]), ("pass", ["web-a", "web-b"]), ("warn", ["web-a"])):
+            mesh.api("PUT", f"agent/check/{status}/web-b")
+            client.expect("web", *instances)
+    client.expect("b.web.service", "error")
+
+
+def test_service_may_appear_later_and_has_a_panic_threshold(mesh: Mesh, client: GrpcClient) -> None:
+    assert client.call("late").startswith("error")
+    for service_id in ("late-a", "late-b"):
+        add_instance(mesh, service_id, Meta={"panic_threshold": "0.5"}, Check=passing_check(service_id))
+    mesh.api("PUT", "agent/check/fail/late-a")
+    client.expect("late", "late-b")
+    mesh.api("PUT", "agent/check/fail/late-b")
+    client.expect("late", "late-a", "late-b")
+
+
+def test_splitter_router_and_failover_apply_without_a_failed_call(mesh: Mesh, client: GrpcClient) -> None:
+    for service_id in ("api-v1", "api-v2"):
+        add_instance(mesh, service_id)
+    client.expect("api", "api-v1", "api-v2")
+    subsets = {tag: {"Filter": f"{tag} in Service.Tags"} for tag in ("v1", "v2")}
+    failover = {"v2": {"Targets": [{"Datacenter": "unreachable"}, {"ServiceSubset": "v1"}]}}
+    match = {"HTTP": {"PathPrefix": "/test.Instance/", "Methods": ["POST"], "Header": [{"Name": "Beta", "Exact": "yes"}]}}
+    routes = [
+        {"Match": {"HTTP": {"Methods": ["GET"]}}, "Destination": {"ServiceSubset": "v1"}},
+        {"Match": match, "Destination": {"ServiceSubset": "v2", "RetryOn": ["unavailable"], "IdleTimeout": "1h"}},
+    ]
+    with client.load_without_failures("api"):
+        mesh.write("service-defaults", "api", Protocol="grpc")
+        mesh.write("service-resolver", "api", DefaultSubset="v1", Subsets=subsets, Failover=failover)
+        client.expect("api", "api-v1")
+        splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
+        with mesh.entry("service-splitter", "api", Splits=splits):
+            client.expect("api", "api-v1", "api-v2")
+            assert 50 < client.sample("api", 1000)["api-v2"] < 160
+        mesh.write("service-router", "api", Routes=routes)
+        client.expect("api", "api-v2", header="beta yes")
+        client.expect("api", "api-v1", header="beta no")
+        mesh.api("PUT", "agent/service/maintenance/api-v2?enable=true")
+        client.expect("api", "api-v1", header="beta yes")
+        mesh.api("PUT", "agent/service/maintenance/api-v2?enable=false")
+        client.expect("api", "api-v2", header="beta yes")
+    assert "IdleTimeout has no effect without a proxy" in mesh.agent.log()
+
+
+def test_hash_policy_and_timeout_apply(mesh: Mesh, client: GrpcClient) -> None:
+    for service_id in ("cache-a", "cache-b"):
+        add_instance(mesh, service_id)
+    mesh.write("service-defaults", "cache", Protocol="grpc")
+    balancer = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "user"}]}
+    mesh.write("service-resolver", "cache", LoadBalancer=balancer)
+    client.expect("cache", "cache-a", "cache-b")
+    assert len(client.sample("cache", 40, "user ann")) == 1
+    mesh.write("service-resolver", "cache", RequestTimeout="50ms")
+    until(lambda: len(client.sample("cache", 40, "user ann")) > 1, "the new resolver")
+    assert "deadline" in client.call("cache", "delay 5").lower()
+
+
+def test_new_client_gets_the_reason_of_a_failure(mesh: Mesh, program: Sequence[str], client: GrpcClient) -> None:
+    assert "anonymous token lacks permission" in GrpcClient(mesh, program).call("web")
+    assert "ACL not found" in GrpcClient(mesh, program, "-token=unknown", f"-grpc-addr={mesh.agent.address}:8502").call("web")
+    assert "expected xds:///SERVICE" in client.call("web.dc2")
+
+
+@pytest.mark.long
+def test_new_client_gets_the_reason_of_a_lasting_outage(client: GrpcClient) -> None:
+    assert "No path to datacenter" in client.call("web.service.dc9")
+
+
+def test_client_loses_the_instances_with_its_permission(mesh: Mesh, program: Sequence[str]) -> None:
+    add_instance(mesh, "vault-a")
+    token = create_token(mesh, "shrinks", READ_ALL)
+    client = GrpcClient(mesh, program, f"-token={token['SecretID']}")
+    client.expect("vault", "vault-a")
+    for denial in ('service "vault"', f'node "{mesh.agent.name}"'):
+        for rules, result in ((f'{READ_ALL} {denial} {{ policy = "deny" }}', "error"), (READ_ALL, "vault-a")):
+            mesh.api("PUT", f"acl/policy/{token['Policies'][0]['ID']}", {"Name": "shrinks", "Rules": rules})
+            client.expect("vault", result)
+    mesh.api("DELETE", f"acl/token/{token['AccessorID']}")
+    client.expect("vault", "error")
+    assert token["SecretID"] not in mesh.agent.log()
+
+
+@contextmanager
+def open_stream(agent: Agent, token: str) -> Iterator[tuple[queue.Queue, Iterator]]:
+    requests: queue.Queue = queue.Queue()
+    with grpc.insecure_channel(f"{agent.address}:8502", [NO_PROXY]) as channel:
+        call = channel.stream_stream(PROXYLESS_PATH, DiscoveryRequest.SerializeToString, DiscoveryResponse.FromString)
+        try:
+            yield requests, call(iter(requests.get, None), timeout=TIMEOUT_SECONDS, metadata=[("x-consul-token", token)])
+        finally:
+            requests.put(None)
+
+
+def test_stream_with_several_names_omits_none(mesh: Mesh) -> None:
+    token = create_token(mesh, "one", 'service "web" { policy = "read" }')["SecretID"]
+    with open_stream(mesh.agent, token) as (requests, responses):
+        requests.put(DiscoveryRequest(type_url=LISTENERS, resource_names=["web", "denied", "in:valid"]))
+        response = next(responses)
+        assert [Listener.FromString(each.value).name for each in response.resources] == ["web", "denied", "in:valid"]
+        requests.put(DiscoveryRequest(type_url=LISTENERS, resource_names=["web"], response_nonce=response.nonce))
+        requests.put(DiscoveryRequest(type_url=CLUSTERS, resource_names=["former"]))
+        assert [ClusterMessage.FromString(each.value).name for each in next(responses).resources] == ["former"]
+        requests.put(DiscoveryRequest(type_url=LISTENERS, resource_names=map(str, range(MAX_LISTENERS + 1))))
+        with pytest.raises(grpc.RpcError, match="RESOURCE_EXHAUSTED"):
+            next(responses)
+
+
+def test_client_verifies_the_tls_port(tmp_path: Path, program: Sequence[str]) -> None:
+    authority = Authority(tmp_path)
+    agent = Agent(tmp_path, "tls", "-dev", "-grpc-tls-port=8503", "-grpc-port=-1")
+    agent.flags += (f"-hcl={files(authority, authority.issue('agent', address=agent.address))}",)
+    with Mesh(agent) as mesh:
+        mesh.callback(agent.kill)
+        agent.start().ready()
+        add_instance(mesh, "web-a")
+        GrpcClient(mesh, program, f"-grpc-ca-file={authority.file}").expect("web", "web-a")
+        assert GrpcClient(mesh, program).call("web").startswith("error")
+
+
+@pytest.mark.parametrize("stop", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)])
+def test_no_call_fails_while_agent_and_server_restart(
+    mesh: Mesh, client: GrpcClient, cluster: Cluster, stop: signal.Signals
+) -> None:
+    name = stop.name.lower()
+    first, second = f"{name}-a", f"{name}-b"
+    for service_id in (first, second):
+        add_instance(mesh, service_id, Check={"TCP": f"{mesh.agent.address}:8502", "Interval": "3s"})
+    client.expect(name, first, second)
+    with client.load_without_failures(name):
+        mesh.agent.signal(stop)
+        mesh.agent.wait()
+        mesh.agent.start().ready()
+        mesh.api("PUT", f"agent/service/maintenance/{first}?enable=true")
+        client.expect(name, second)
+        for agent in cluster.agents:
+            agent.kill()
+        start = len(mesh.agent.log())
+        mesh.agent.start()
+        until(lambda: "gRPC client is not resolved" in mesh.agent.log()[start:], "a stream without servers")
+        cluster.servers[0].start().ready()
+        mesh.agent.ready()
+        mesh.api("PUT", f"agent/service/maintenance/{first}?enable=false")
+        client.expect(name, first, second)
