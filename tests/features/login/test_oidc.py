@@ -106,7 +106,8 @@ def test_group_becomes_a_role_and_history_names_the_person(agent: Agent, provide
 def test_token_name_format_names_the_person(agent: Agent, provider: FakeProvider) -> None:
     create_method(agent, describe(provider, ClaimMappings={"name": "name"}) | {"TokenNameFormat": "${value.name}"})
     provider.user["name"] = "Ann \x1bLee"
-    assert finish(agent, begin(agent, provider))[1]["Description"] == "token created via OIDC login of Ann Lee"
+    token = finish(agent, begin(agent, provider))[1]
+    assert (token["Name"], token["Description"]) == ("Ann Lee", "token created via OIDC login of Ann Lee")
 
 
 def test_url_has_the_parameters_of_the_flow(agent: Agent, provider: FakeProvider) -> None:
@@ -175,6 +176,41 @@ def test_login_that_began_without_nonce_fails_with_one(agent: Agent, provider: F
 def test_unacceptable_identity_gets_no_token(agent: Agent, provider: FakeProvider, name: str, value: Any, reason: str) -> None:
     setattr(provider, name, value)
     assert_refused(agent, begin(agent, provider), reason)
+
+
+@pytest.mark.parametrize(
+    ("source", "claims", "user", "reason"),
+    [
+        ("groups", {"_claim_names": {"groups": "src1"}}, {}, 'claim "groups" only as a reference'),
+        ("/org/groups", {}, {"_claim_names": {"org": "src1"}}, 'claim "/org/groups" only as a reference'),
+        ("/org/groups", {"org": {"name": "a"}}, {"org": {"groups": ["guests"]}}, "no binding rule"),
+    ],
+)
+def test_groups_that_are_elsewhere_do_not_count_as_none(
+    agent: Agent, provider: FakeProvider, source: str, claims: Any, user: Any, reason: str
+) -> None:
+    create_method(agent, describe(provider, ListClaimMappings={source: "groups"}))
+    rule = {"AuthMethod": "sso", "Selector": '"guests" not in list.groups', "BindType": "role", "BindName": "ops"}
+    agent.http("PUT", f"/v1/acl/binding-rule?token={ROOT}", rule)
+    provider.claims, provider.user = claims, {"sub": "1"} | user
+    assert_refused(agent, begin(agent, provider), reason)
+
+
+def test_id_token_with_all_mapped_claims_needs_no_user_info(agent: Agent, provider: FakeProvider) -> None:
+    provider.claims, provider.user = {"groups": ["ops"], "email": "ann@example.com", "_claim_names": {"other": "src1"}}, {}
+    status, token = finish(agent, begin(agent, provider))
+    assert status == 200, token
+    assert token["Description"] == ANN
+
+
+def test_user_info_does_not_replace_claims_of_the_id_token(agent: Agent, provider: FakeProvider) -> None:
+    provider.claims = {"groups": []}
+    assert_refused(agent, begin(agent, provider), "no binding rule")
+
+
+def test_expired_token_does_not_hinder_a_login(agent: Agent, provider: FakeProvider) -> None:
+    url = call(agent, "POST", "acl/oidc/auth-url", {"AuthMethod": "sso", "RedirectURI": REDIRECT}, "expired")[1]["AuthURL"]
+    assert call(agent, "POST", "acl/oidc/callback", {"AuthMethod": "sso", **provider.authorize(url)}, "expired")[0] == 200
 
 
 def test_bound_audiences_apply_in_addition(agent: Agent, provider: FakeProvider) -> None:

@@ -28,7 +28,7 @@ from discovery.transport.filtering import load_parser
 
 from . import schema
 from .methods.attributes import OIDC, Attributes
-from .methods.bindings import bind, check_rule, check_token_name_format, format_token_name
+from .methods.bindings import bind, check_rule, check_token_name_format, clean_name, format_token_name
 from .methods.config import check_method, hide_client_secret
 from .methods.verification import LoginVerifier
 
@@ -264,7 +264,7 @@ class _OidcLogins:
         attributes, name, meta = await flow.finish(method, params)
         await load_parser()
         # The history and the audit log show the description, also after the token has expired.
-        person = "".join(filter(str.isprintable, format_token_name(method, attributes) or name))[:_MAX_PERSON_LENGTH]
+        person = (format_token_name(method, attributes) or clean_name(name))[:_MAX_PERSON_LENGTH]
         return await _create_token(service, method, attributes, f"token created via OIDC login of {person}", meta)
 
     async def _prepare(self, service: AclService, name: str) -> tuple[AuthMethod, "CodeFlow"]:

@@ -88,9 +88,14 @@ def format_token_name(method: AuthMethod, attributes: Attributes) -> str:
     """Return the name of the token for a login. Raises `InvalidRequest` if the format has an unknown placeholder."""
     variables = {**attributes.variables, "auth_method_type": method.type, "auth_method_name": method.name}
     try:
-        return _interpolate(method.token_name_format, variables)
+        return clean_name(_interpolate(method.token_name_format, variables))
     except _UnknownVariable as error:
         raise InvalidRequest(f"Invalid Auth Method: invalid TokenNameFormat: {error}") from None
+
+
+def clean_name(name: str) -> str:
+    """Remove control characters. People can edit some of their claims, and an operator's terminal shows the name."""
+    return "".join(filter(str.isprintable, name))
 
 
 def check_token_name_format(method: AuthMethod) -> None:

@@ -108,18 +108,41 @@ def _check_audience(audience: Sequence[Any], allowed: Sequence[str], *, is_stric
         raise InvalidClaim(f'claim "aud" is {list(audience)!r}, but the auth method has no BoundAudiences')
 
 
-def map_claims(claims: Mapping[str, Any], config: JwtConfig) -> Attributes:
-    """Return the attributes that the mappings select. Attributes without a claim are empty. Raises `InvalidClaim`."""
+def find_missing(config: JwtConfig, *documents: Mapping[str, Any]) -> list[str]:
+    """Return the mapped claims that none of the documents has."""
+    return [source for source in (*config.value_claims, *config.list_claims) if _find(documents, source) is None]
+
+
+def check_no_references(config: JwtConfig, *documents: Mapping[str, Any]) -> None:
+    """Raise `InvalidClaim` if a mapped claim exists, but only in another place (OpenID Connect Core 5.6.2).
+
+    Entra ID does this with long lists of groups. As an empty list, they would satisfy a selector with `not in`.
+    """
+    for source in find_missing(config, *documents):
+        name = source.split("/")[1] if source.startswith("/") else source.replace("~", "~0").replace("/", "~1")
+        if _find(documents, f"/_claim_names/{name}") is not None:
+            raise InvalidClaim(f'the provider has sent claim "{source}" only as a reference: it may have too many values')
+
+
+def map_claims(config: JwtConfig, *documents: Mapping[str, Any]) -> Attributes:
+    """Return the attributes that the mappings select, each from the first document that has its claim, or else empty.
+
+    Raises `InvalidClaim`.
+    """
     values = {
-        target: "" if (value := _select(claims, source)) is None else _to_text(value, source)
+        target: "" if (value := _find(documents, source)) is None else _to_text(value, source)
         for source, target in config.value_claims.items()
     }
     lists = {}
     for source, target in config.list_claims.items():
-        value = _select(claims, source)
+        value = _find(documents, source)
         items = value if isinstance(value, list) else [] if value is None else [value]
         lists[target] = [text for item in items if (text := _to_text(item, source))]
     return from_claims(values, lists)
+
+
+def _find(documents: Sequence[Mapping[str, Any]], source: str) -> Any:
+    return next((value for claims in documents if (value := _select(claims, source)) is not None), None)
 
 
 def _select(claims: Any, source: str) -> Any:

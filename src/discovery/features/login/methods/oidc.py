@@ -22,7 +22,7 @@ from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .attributes import Attributes
-from .claims import InvalidClaim, check_id_token, map_claims
+from .claims import InvalidClaim, check_id_token, check_no_references, find_missing, map_claims
 from .config import OidcConfig, is_https, read_oidc_config
 from .json_client import ProviderFailed, ProviderUnavailable, request_json
 from .pending_logins import PendingLogin, PendingLogins
@@ -95,11 +95,13 @@ class CodeFlow:
             if params.issuer not in ("", config.discovery_url):
                 raise InvalidClaim("the code is from another issuer than OIDCDiscoveryURL")
         with self._count_exchange(login.client), _explain_failure(method):
-            claims = await self._fetch_claims(config, login, params.code)
+            id_token, user = await self._fetch_claims(config, login, params.code)
+            claims = user | id_token
             if config.is_verbose:
                 self._log.debug("claims of a login", extra=fields(auth_method=method.name, claims=claims))
             name = next(claims[claim] for claim in _NAME_CLAIMS if claims.get(claim) and isinstance(claims[claim], str))
-            return map_claims(claims, config), name, login.meta
+            check_no_references(config, id_token, user)
+            return map_claims(config, id_token, user), name, login.meta
 
     @contextmanager
     def _count_exchange(self, client: str) -> Iterator[None]:
@@ -116,7 +118,8 @@ class CodeFlow:
         _get_endpoint(metadata, "jwks_uri")
         return metadata
 
-    async def _fetch_claims(self, config: OidcConfig, login: PendingLogin, code: str) -> dict[str, Any]:
+    async def _fetch_claims(self, config: OidcConfig, login: PendingLogin, code: str) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the claims of the ID token, and those of the UserInfo endpoint."""
         metadata = await self._load_metadata(config)
         tokens = await _exchange_code(config, metadata, login, code)
         id_token = tokens.get("id_token")
@@ -130,13 +133,19 @@ class CodeFlow:
             claims = await self._verifier.read_claims(config, id_token)
         check_id_token(claims, config.client_id, login.nonce)
         if not metadata.get("userinfo_endpoint"):
-            return claims
-        # A failure refuses the login, because a selector may depend on the absence of a group.
-        url = _get_endpoint(metadata, "userinfo_endpoint")
-        user = await request_json(url, config.discovery_ca, f"Bearer {tokens.get('access_token')}")
+            return claims, {}
+        try:
+            url = _get_endpoint(metadata, "userinfo_endpoint")
+            user = await request_json(url, config.discovery_ca, f"Bearer {tokens.get('access_token')}")
+        except ProviderFailed:
+            # A selector may depend on the absence of a group.
+            if find_missing(config, claims):
+                raise
+            # AD FS and Entra ID refuse access tokens that are meant for another API.
+            return claims, {}
         if user.get("sub") != claims["sub"]:
             raise InvalidClaim('claim "sub" of the UserInfo endpoint is not that of the ID token')
-        return user | claims
+        return claims, user
 
 
 async def _exchange_code(config: OidcConfig, metadata: dict[str, Any], login: PendingLogin, code: str) -> dict[str, Any]:

@@ -44,7 +44,7 @@ class LoginVerifier:
             await load_parser()
             if method.type == JWT:
                 config = read_jwt_config(method)
-                return map_claims(await self.read_claims(config, bearer), config)
+                return map_claims(config, await self.read_claims(config, bearer))
             assert method.type == KUBERNETES
             return await _verify_kubernetes(method, bearer)
         except (InvalidClaim, DiscoveryError) as error:
