@@ -43,6 +43,8 @@ async def list_targets(context: RequestContext) -> Reply:
     for name in ("service", "tag"):
         if "" in context.params.get_all(name):
             raise InvalidRequest(f"The parameter {name} is empty. Give it a value, or leave it out.")
+    if context.params.get("peer"):
+        raise InvalidRequest("Cluster peers are not supported. Leave out the parameter peer, or use dc.")
     result, by_name, services_in_panic = await read_services(context, names=context.params.get_all("service"))
     if not result.reply.nodes and context.api.identities.enabled:
         await _refuse_hidden_catalog(context)
