@@ -5,7 +5,9 @@ import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import repeat
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -13,11 +15,15 @@ from envoy.config.cluster.v3.cluster_pb2 import Cluster as ClusterMessage
 from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
+from discovery.acl.authorizer import ALLOW_ALL, Authorizer
+from discovery.acl.identity import Identity, TokenUnknown
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.agent import PROXYLESS_PATH
-from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
-from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, parse_lookup
+from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request
+from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse_lookup
+from discovery.features.mesh.xds.reads import DnsRules
 from discovery.model.errors import InvalidRequest
+from discovery.wire.grpc import GrpcError
 from tests.clients.go_suite import has_suitable_go
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
 from tests.cluster.test_grpc import NO_PROXY
@@ -130,6 +136,7 @@ def test_splitter_router_and_failover_apply_without_a_failed_call(mesh: Mesh, cl
     match = {"HTTP": {"PathPrefix": "/test.Instance/", "Methods": ["POST"], "Header": [{"Name": "Beta", "Exact": "yes"}]}}
     routes = [
         {"Match": {"HTTP": {"Methods": ["GET"]}}, "Destination": {"ServiceSubset": "v1"}},
+        {"Match": {"HTTP": {"Header": [{"Name": "Host", "Exact": "other"}]}}, "Destination": {"NumRetries": 2}},
         {"Match": match, "Destination": {"ServiceSubset": "v2", "RetryOn": ["unavailable"], "IdleTimeout": "1h"}},
     ]
     with client.load_without_failures("api"):
@@ -147,14 +154,15 @@ def test_splitter_router_and_failover_apply_without_a_failed_call(mesh: Mesh, cl
         client.expect("api", "api-v1", header="beta yes")
         mesh.api("PUT", "agent/service/maintenance/api-v2?enable=false")
         client.expect("api", "api-v2", header="beta yes")
-    assert "IdleTimeout has no effect without a proxy" in mesh.agent.log()
+    for setting in ("IdleTimeout", "a match of the header Host", "NumRetries without a status of gRPC in RetryOn"):
+        assert f"{setting} has no effect without a proxy" in mesh.agent.log()
 
 
 def test_hash_policy_and_timeout_apply(mesh: Mesh, client: GrpcClient) -> None:
     for service_id in ("cache-a", "cache-b"):
         add_instance(mesh, service_id)
     mesh.write("service-defaults", "cache", Protocol="grpc")
-    balancer = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "user"}]}
+    balancer = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "User"}]}
     mesh.write("service-resolver", "cache", LoadBalancer=balancer)
     client.expect("cache", "cache-a", "cache-b")
     assert len(client.sample("cache", 40, "user ann")) == 1
@@ -211,6 +219,41 @@ def test_stream_with_several_names_omits_none(mesh: Mesh) -> None:
         requests.put(DiscoveryRequest(type_url=LISTENERS, resource_names=map(str, range(MAX_LISTENERS + 1))))
         with pytest.raises(grpc.RpcError, match="RESOURCE_EXHAUSTED"):
             next(responses)
+
+
+def create_session(identity: Identity | TokenUnknown) -> tuple[_Session, Mock]:
+    server = Mock(queries={}, dns=lambda: DnsRules("consul", only_passing=False, translate_wan_addrs=False))
+    server.identities.resolve = AsyncMock(side_effect=repeat(identity))
+    return _Session(server, Mock()), server
+
+
+@pytest.mark.parametrize("identity", [Identity(Authorizer([], allow_by_default=False, key="")), TokenUnknown()])
+async def test_refused_names_use_no_queries_and_are_forgotten(identity: Identity | TokenUnknown) -> None:
+    """Otherwise a client without a token could use up the agent's memory, or the queries that all clients share."""
+    session, server = create_session(identity)
+    for name in ("first", "in:valid", "last"):
+        session._apply(Request(LISTENERS, subscribe=(name,), has_resources=True))
+        await session._update("")
+        assert (server.queries, list(session._resolutions)) == ({}, [name])
+    encoded = session._resolutions["last"]
+    await session._update("")
+    assert session._resolutions["last"] is encoded
+
+
+async def test_deleted_token_ends_its_queries() -> None:
+    session, server = create_session(Identity(ALLOW_ALL))
+    session._apply(Request(LISTENERS, subscribe=("web",), has_resources=True))
+    await session._update("")
+    assert server.queries
+    server.identities.resolve.side_effect = TokenUnknown()
+    await session._update("")
+    assert not server.queries
+
+
+@pytest.mark.parametrize("kind", [LISTENERS, CLUSTERS])
+async def test_very_long_name_ends_the_stream(kind: str) -> None:
+    with pytest.raises(GrpcError, match="characters"):
+        create_session(Identity(ALLOW_ALL))[0]._apply(Request(kind, subscribe=("a" * 10_000,)))
 
 
 def test_client_verifies_the_tls_port(tmp_path: Path, program: Sequence[str]) -> None:

@@ -27,7 +27,7 @@ def build_resources(name: str, destination: Destination) -> Resources:
     """Return the resources of `xds:///NAME`. Omit the endpoints that are not known. Raises `ValueError`."""
     # Names with different tags have the same chain, but need clusters of their own.
     chain = replace(destination.chain, customization_hash=quote(name))
-    chain = replace(chain, nodes={key: _resolve_methods(node) for key, node in chain.nodes.items()})
+    chain = replace(chain, nodes={key: _lower_hashed_headers(_resolve_methods(node)) for key, node in chain.nodes.items()})
     resources = Resources(listeners={name: _build_listener(name, [_limit_duration(route) for route in build_routes(chain)])})
     resources.problems += [f"{setting} has no effect without a proxy" for setting in sorted(set(_find_ignored_settings(chain)))]
     for node in chain.nodes.values():
@@ -99,6 +99,14 @@ def _resolve_methods(node: ChainNode) -> ChainNode:
     return node if node.routes is None else replace(node, routes=[each for route in node.routes for each in resolve(route)])
 
 
+def _lower_hashed_headers(node: ChainNode) -> ChainNode:
+    """Name headers as the metadata of a call does. With another letter case, grpcio chooses a random instance."""
+    if not node.load_balancer or not (policies := node.load_balancer.get("HashPolicies")):
+        return node
+    policies = [{**each, "FieldValue": (each.get("FieldValue") or "").lower()} for each in policies]
+    return replace(node, load_balancer={**node.load_balancer, "HashPolicies": policies})
+
+
 def _limit_duration(route: Json) -> Json:
     """Copy the timeout of a route to the field that gRPC reads."""
     timeout = route["route"].get("timeout")
@@ -118,12 +126,19 @@ def _find_ignored_settings(chain: Chain) -> Iterator[str]:
         yield from (name for name, value in settings.items() if value)
         yield from (name for split in node.splits or () for name in split.definition or ())
         for route in node.routes or ():
+            match = route.definition.match
+            for header in (match.http.header if match and match.http else None) or ():
+                # Clients choose the route before they add these headers.
+                if header.name.lower() == "host" or header.name.startswith(":"):
+                    yield f"a match of the header {header.name}"
             if (to := route.definition.destination) is not None:
                 settings = {
                     "PrefixRewrite": to.prefix_rewrite,
                     "IdleTimeout": to.idle_timeout,
                     "RequestHeaders": to.request_headers,
                     "ResponseHeaders": to.response_headers,
+                    "NumRetries without a status of gRPC in RetryOn": to.num_retries
+                    and _RETRIED_STATUSES.isdisjoint(to.retry_on or ()),
                     "RetryOnConnectFailure": to.retry_on_connect_failure,
                     "RetryOnStatusCodes": to.retry_on_status_codes,
                     "RetryOn with other values than statuses of gRPC": set(to.retry_on or ()) - _RETRIED_STATUSES,

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.acl.identity import TokenUnknown, is_lasting_refusal
-from discovery.acl.permissions import NODE, Access
+from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.dns.names import ServiceLookup, Zones, classify
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint
 from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources
@@ -51,6 +51,7 @@ _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 MAX_LISTENERS: Final = 100
 """Names that one stream can resolve. Current clients have a stream for each name."""
 _MAX_CLUSTERS: Final = 1000
+_MAX_NAME_LENGTH: Final = 2048
 _MAX_QUERIES: Final = 30_000
 """Limit for the queries of all streams, beyond which no further name is resolved."""
 _NAME: Final = re.compile(r"[\w-]{1,128}(\.[\w-]{1,128}){0,9}\.?", re.ASCII)
@@ -191,6 +192,8 @@ class _Session:
             raise GrpcError(
                 Status.RESOURCE_EXHAUSTED, f"the client names {len(request.subscribe)} resources, expected at most {limit}"
             )
+        if any(len(name) > _MAX_NAME_LENGTH for name in request.subscribe):
+            raise GrpcError(Status.INVALID_ARGUMENT, f"a name is too long, expected at most {_MAX_NAME_LENGTH} characters")
         if request.error is not None:
             _log.error(
                 "gRPC client rejected an update, and continues without it", client=self._stream.client, error=request.error[:2000]
@@ -250,34 +253,43 @@ class _Session:
 
     async def _update(self, token: str) -> None:
         errors = await self._read(token)
-        if errors and not self._has_resources and errors.keys() == self._subscriptions[LISTENERS].versions.keys():
+        names = self._subscriptions[LISTENERS].versions
+        self._resolutions = {name: self._resolutions[name] for name in names if name in self._resolutions}
+        if errors and not self._has_resources and errors.keys() == names.keys():
             error = next(iter(errors.values()))
             if _get_status(error) != Status.UNAVAILABLE or asyncio.get_running_loop().time() >= self._waits_until:
                 raise GrpcError(_get_status(error), error.text)
         for name, error in errors.items():
+            if str(error) == str(self._errors.get(name)):
+                continue
             if _get_status(error) != Status.UNAVAILABLE:
                 self._resolutions[name] = _Resolution(encode_resources(build_closed_resources(name), {}))
-            if str(error) != str(self._errors.get(name)):
-                _log.warning(
-                    "name for a gRPC client is not resolved", client=self._stream.client, name=name[:100], error=error.text
-                )
+            _log.warning("name for a gRPC client is not resolved", client=self._stream.client, name=name[:100], error=error.text)
         self._errors = errors
 
     async def _read(self, token: str) -> dict[str, DiscoveryError]:
         """Take the latest resources of each name. Return the errors of the names that have none."""
         server, errors = self._server, {}
         try:
-            authorizer = (await server.identities.resolve(token)).authorizer
+            identity = await server.identities.resolve(token)
         except DiscoveryError as error:
+            if is_lasting_refusal(error):
+                self._queries.close()
             return dict.fromkeys(self._subscriptions[LISTENERS].versions, error)
+        authorizer, rules = identity.authorizer, server.dns()
         caller = server.caller._replace(token=token, permissions=authorizer.key)
         names = self._subscriptions[LISTENERS].versions
         if len(server.queries) > _MAX_QUERIES and names.keys() - self._resolutions.keys():
             raise GrpcError(Status.RESOURCE_EXHAUSTED, "the agent resolves too many names, let its clients share tokens")
-        self._resolutions = {name: self._resolutions[name] for name in names if name in self._resolutions}
         self._queries.mark_unused()
         for name in names:
-            query = self._queries.derive(_resolve, caller, name, server.dns(), authorizer.allows_all(NODE, Access.READ))
+            # The servers check this too. But all clients share the limit for queries, so a refused name must not start one.
+            try:
+                identity.require(SERVICE, Access.READ, parse_lookup(name, rules.domain).service)
+            except DiscoveryError as error:
+                errors[name] = error.with_traceback(None)
+                continue
+            query = self._queries.derive(_resolve, caller, name, rules, authorizer.allows_all(NODE, Access.READ))
             if query.value is not None:
                 self._resolutions[name] = query.value
             elif query.error is not None:
