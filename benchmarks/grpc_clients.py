@@ -85,15 +85,18 @@ async def measure(mesh: Mesh, group: asyncio.TaskGroup, clients: int, token_coun
     processor = read_cpu_seconds(pid)
     await asyncio.sleep(IDLE_SECONDS)
     print(f"| idle, % of a core | {100 * (read_cpu_seconds(pid) - processor) / IDLE_SECONDS:.1f} |")
-    processor, delays = read_cpu_seconds(pid), []
+    processor, delays, durations = read_cpu_seconds(pid), [], []
     for _ in range(CHANGES):
         delays.append(1000 * await asyncio.to_thread(time_last_call, mesh, client))
         await wait_for_all()
+        started = time.monotonic()
         mesh.api("PUT", "agent/check/pass/web-0")
         await wait_for_all()
+        durations.append(1000 * (time.monotonic() - started))
         await asyncio.sleep(1)
     print(f"| processor time for one change, ms | {1000 * (read_cpu_seconds(pid) - processor) / (2 * CHANGES):.0f} |")
     print(f"| failed check to last call, median and longest, ms | {statistics.median(delays):.0f}, {max(delays):.0f} |")
+    print(f"| change to last client, median, ms | {statistics.median(durations):.0f} |")
     print(f"| added memory, MiB | {(read_proc_figure(pid, 'status', 'VmRSS') - memory) / 1024:.0f} |")
     for task in tasks:
         task.cancel()
