@@ -47,6 +47,7 @@ FEATURE: Final = Feature(
         schema.DISCOVERY_CHAIN_GET,
         schema.INTERNAL_MESH_CONFIGURATION,
         schema.INTERNAL_TOPOLOGY,
+        schema.INTERNAL_VIRTUAL_IPS,
         schema.INTENTION_APPLY,
         schema.INTENTION_GET,
         schema.INTENTION_LIST,
@@ -65,6 +66,7 @@ FEATURE: Final = Feature(
         schema.PROXY_READS,
         schema.ENTRY_EDITING,
         schema.ENTRY_REPLICATION,
+        schema.VIRTUAL_IPS,
     ),
     metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE),
 )

@@ -385,6 +385,18 @@ class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
     allowed: bool = always(bool)
 
 
+class ServiceVirtualIps(Record, frozen=True, kw_only=True):
+    """Virtual IP of a service, and the further addresses that an operator has given it."""
+
+    name: str = always(str)
+    address: str = always(str)
+    manual: list[str] = always(new_list)
+
+
+class IndexedVirtualIps(QueryMeta, frozen=True, kw_only=True):
+    services: list[ServiceVirtualIps] = always(new_list)
+
+
 class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
     request: ConfigEntryRequest
     author: Author | None = None
@@ -438,6 +450,7 @@ CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpeci
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
 INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)
+INTERNAL_VIRTUAL_IPS: Final = Method("Internal.VirtualIPs", DCSpecificRequest, IndexedVirtualIps)
 INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
 INTENTION_GET: Final = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
 INTENTION_LIST: Final = Method("Intention.List", DCSpecificRequest, IndexedIntentions)
@@ -465,6 +478,7 @@ ENTRY_REPLICATION: Final = Capability(
     sections=("replication_source",),
     disposable=True,
 )
+VIRTUAL_IPS: Final = Capability("vip", methods=(INTERNAL_VIRTUAL_IPS,), disposable=True)
 
 SECTIONS: Final[dict[int, tuple[str, Any]]] = {
     11: ("config_entries", dict[str, Any]),
