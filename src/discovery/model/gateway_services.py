@@ -5,8 +5,10 @@ from typing import Any, Final
 
 import msgspec
 
+from .identifiers import fold
 from .naming import always
-from .records import CONSUL_SERVICE, Record
+from .records import CONSUL_SERVICE, CheckServiceNode, NodeService, Record
+from .service_rules import CONNECT_PROXY
 
 INGRESS: Final = "ingress-gateway"
 TERMINATING: Final = "terminating-gateway"
@@ -35,6 +37,28 @@ class GatewayService(Record, frozen=True, kw_only=True):
     from_wildcard: bool = False
     create_index: int = always(int)
     modify_index: int = always(int)
+
+
+def select_without_sidecar(instances: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
+    """Return the instances that a terminating gateway connects to, from the results of `health/service` and `health/connect`."""
+    neighbors: dict[str, list[NodeService]] = {}
+    for proxy in proxies:
+        neighbors.setdefault(fold(proxy.node.node), []).append(proxy.service)
+    return [each for each in instances if is_outside_mesh(each.service, neighbors.get(fold(each.node.node), ()))]
+
+
+def is_outside_mesh(instance: NodeService, neighbors: Iterable[NodeService]) -> bool:
+    """Return whether an instance is plain, is not native, and has no sidecar among `neighbors`, the services of its node."""
+    return not instance.kind and not instance.connect.native and not any(_is_sidecar(each, instance) for each in neighbors)
+
+
+def _is_sidecar(service: NodeService, instance: NodeService) -> bool:
+    proxy = service.proxy
+    return (
+        service.kind == CONNECT_PROXY
+        and fold(proxy.destination_service_name) == fold(instance.service)
+        and fold(proxy.destination_service_id) in ("", fold(instance.id))
+    )
 
 
 def has_wildcard(entry: dict[str, Any]) -> bool:
