@@ -35,6 +35,16 @@ def moved_into(path: str) -> Iterator[None]:
             _check(_libc.setns(previous.fileno(), _CLONE_NEWNET))
 
 
+@contextlib.contextmanager
+def as_user(user: int) -> Iterator[None]:
+    """Let the sockets that the calling thread creates in the block belong to this user. Firewall rules can match it."""
+    previous = _libc.setfsuid(user)
+    try:
+        yield
+    finally:
+        _libc.setfsuid(previous)
+
+
 def package_registries() -> contextlib.AbstractContextManager[None]:
     """Return a context in which new programs can download packages. They cannot reach the agents of the test."""
     outer = os.environ.get(_OUTER_NAMESPACE)

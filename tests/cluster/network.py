@@ -44,6 +44,14 @@ class Network:
         """Return the first words of a command that runs on a host."""
         return ["ip", "netns", "exec", _name(host)]
 
+    def path(self, host: int) -> str:
+        """Return the file of a host's namespace."""
+        return f"/run/netns/{_name(host)}"
+
+    def configure(self, host: int, arguments: str) -> None:
+        """Run `ip` on a host."""
+        _ip(*arguments.split(), inside=_name(host))
+
     def partition(self, sources: Sequence[int], targets: Sequence[int], *, both_ways: bool = True) -> None:
         """Drop all packets from `sources` to `targets` and, if `both_ways`, those in the other direction."""
         pairs = [(source, target) for source in sources for target in targets]

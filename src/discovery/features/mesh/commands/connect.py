@@ -12,6 +12,9 @@ CONNECT: Final = Group(
     {
         "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh", _PACKAGE),
         "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS", _PACKAGE),
+        "redirect-traffic": LazyCommand(
+            "connect_redirect:REDIRECT_TRAFFIC", "Redirects the TCP connections of a network namespace to its sidecar", _PACKAGE
+        ),
         "grpc-bootstrap": LazyCommand(
             "connect_grpc:GRPC_BOOTSTRAP", "Prints the file with which gRPC clients resolve xds:///SERVICE at the agent", _PACKAGE
         ),

@@ -30,7 +30,7 @@ from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json
 from discovery.local.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
-from discovery.model.records import NodeService
+from discovery.model.records import NodeService, Proxy
 
 from .sidecars import find_sidecar_id
 
@@ -161,7 +161,7 @@ def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
     proxy = service.proxy
     if not args.flag("no-central-config"):
         try:
-            proxy = merge_defaults(service, {name: _read_entry(client, *name) for name in list_entry_names(service)})
+            proxy = read_merged_proxy(client, service)
         except StatusError as error:
             print(f"Warning: config entries not read, their settings for metrics may be missing: {error}", file=sys.stderr)
     if refusals := sorted(set(find_refusals(msgspec.to_builtins(proxy)))):
@@ -173,6 +173,11 @@ def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
         # The check of the gateway connects to this port.
         config.setdefault("envoy_ready_bind_addr", join_host_port(service.address or LOOPBACK, service.port))
     return config
+
+
+def read_merged_proxy(client: Client, service: NodeService) -> Proxy:
+    """Return the settings of a proxy with the central defaults."""
+    return merge_defaults(service, {name: _read_entry(client, *name) for name in list_entry_names(service)})
 
 
 def _read_entry(client: Client, kind: str, name: str) -> Json:

@@ -1,0 +1,180 @@
+"""`connect redirect-traffic`: the firewall rules of a transparent proxy."""
+
+import pwd
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_network
+from typing import Final, TypeVar
+
+import msgspec
+
+from discovery.cli.action import Action
+from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.endpoint import AGENT_FLAGS
+from discovery.cli.errors import CommandError, format_file_error
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.features.mesh.envoy.bootstrap import split_address
+from discovery.features.mesh.envoy.clusters import is_ip_address
+from discovery.features.mesh.envoy.inputs import SIDECAR
+from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting
+from discovery.model.identifiers import fold
+from discovery.model.records import NodeService, Proxy, TransparentProxy
+
+from .connect_envoy import read_merged_proxy
+from .redirect_rules import Ports, Redirection, build_script
+
+_OUTBOUND_PORT: Final = 15001
+_DNS_PORT: Final = 53
+_MAX_USER: Final = 2**32 - 2
+
+T = TypeVar("T")
+
+
+def _run(args: Arguments) -> None:
+    if not args.text("proxy-uid"):
+        raise CommandError("-proxy-uid is required")
+    if not (args.text("proxy-id") or args.number("proxy-inbound-port")):
+        raise CommandError("either -proxy-id or -proxy-inbound-port are required")
+    settings = _parse_flags(args)
+    if proxy_id := args.text("proxy-id"):
+        client = create_client(args)
+        try:
+            with error_context(f"Failed to read the proxy {proxy_id}"):
+                service = _read_service(client, proxy_id, args.text("node-name"))
+                settings = _add_registration(settings, service, read_merged_proxy(client, service))
+        except ValueError as error:
+            raise CommandError(f"Cannot redirect traffic to {proxy_id}: {error}") from None
+    _apply(build_script(settings), args.text("netns"))
+    print("Successfully applied traffic redirection rules")
+
+
+# --- Flags ------------------------------------------------------------------------------------------------------------
+
+
+def _parse_flags(args: Arguments) -> Redirection:
+    def parse(name: str, convert: Callable[[str], T]) -> list[T]:
+        """Return the values of a flag, which are none if it has a zero value."""
+        value = args.values[name]
+        try:
+            return [convert(str(each)) for each in (value if isinstance(value, tuple) else filter(None, [value]))]
+        except ValueError as error:
+            raise CommandError(f"Invalid -{name}: {error}") from None
+
+    addresses, ports = parse("consul-dns-ip", IPv4Address), parse("consul-dns-port", _parse_port)
+    dns = next(iter(addresses), IPv4Address(LOOPBACK)), next(iter(ports), _DNS_PORT)
+    return Redirection(
+        inbound_port=next(iter(parse("proxy-inbound-port", _parse_port)), 0),
+        outbound_port=next(iter(parse("proxy-outbound-port", _parse_port)), _OUTBOUND_PORT),
+        users=parse("proxy-uid", _parse_user) + parse("exclude-uid", _parse_user),
+        inbound_exclusions=parse("exclude-inbound-port", _parse_ports),
+        outbound_exclusions=parse("exclude-outbound-port", _parse_ports),
+        networks=parse("exclude-outbound-cidr", _parse_network),
+        dns=dns if addresses or ports else None,
+    )
+
+
+def _parse_port(value: str | int) -> int:
+    if not re.fullmatch("[0-9]{1,5}", str(value)) or not 0 < int(value) < 2**16:
+        raise ValueError(f"{value!r} is not a port, expected a number from 1 to 65535")
+    return int(value)
+
+
+def _parse_ports(text: str) -> Ports:
+    ports = [_parse_port(part) for part in re.split("[:-]", text, maxsplit=1)]
+    if ports[0] > ports[-1]:
+        raise ValueError(f"the range {text!r} is empty, expected the lower port first")
+    return ports[0], ports[-1]
+
+
+def _parse_user(text: str) -> int:
+    if re.fullmatch("[0-9]{1,10}", text) and int(text) <= _MAX_USER:
+        return int(text)
+    try:
+        return pwd.getpwnam(text).pw_uid
+    except KeyError:
+        raise ValueError(f"{text!r} is neither the ID nor the name of a user") from None
+
+
+def _parse_network(text: str) -> IPv4Network | IPv6Network:
+    if "%" in text:
+        raise ValueError(f"{text!r} has a zone, expected only an address or a network")
+    return ip_network(text, strict=False)
+
+
+# --- Registration -----------------------------------------------------------------------------------------------------
+
+
+def _read_service(client: Client, proxy_id: str, node: str) -> NodeService:
+    """Return the registration of a sidecar. Raises `ValueError`."""
+    if node:
+        services = (client.get(f"/v1/catalog/node-services/{node}").json() or {}).get("Services") or ()
+        found = next((service for service in services if fold(service["ID"]) == fold(proxy_id)), None)
+        if found is None:
+            raise ValueError(f"the node {node} has no such service, or the token may not read it")
+    else:
+        found = client.get(f"/v1/agent/service/{proxy_id}").json()
+    if found.get("Kind") != SIDECAR:
+        raise ValueError("the service is not a sidecar, use the ID of its sidecar")
+    return msgspec.convert(found, NodeService)
+
+
+def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy) -> Redirection:
+    """Return the settings with the ports at which Envoy listens. Raises `ValueError`."""
+    if proxy.mode != "transparent":
+        print(f'Warning: outgoing connections fail until the Mode of {service.id} is "transparent"', file=sys.stderr)
+    listeners = [path.listener_port for path in proxy.expose.paths or ()]
+    for name in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr", "envoy_ready_bind_addr"):
+        if (address := str(get_setting(proxy.config, name) or "")) and not address.startswith("unix://"):
+            host, port = split_address(address, ALL_ADDRESSES)
+            # On the other addresses, the same port may belong to the application.
+            if not (is_ip_address(host) and ip_address(host).is_loopback):
+                listeners.append(port)
+    return settings._replace(
+        inbound_port=_parse_port(get_number(proxy.config, "bind_port") or service.port),
+        outbound_port=_parse_port((proxy.transparent_proxy or TransparentProxy()).outbound_listener_port or _OUTBOUND_PORT),
+        inbound_exclusions=[*settings.inbound_exclusions, *((port, port) for port in map(_parse_port, listeners))],
+    )
+
+
+# --- Kernel -----------------------------------------------------------------------------------------------------------
+
+
+def _apply(script: str, namespace: str) -> None:
+    command = [*(("nsenter", f"--net={namespace}", "--") if namespace else ()), "nft", "-f", "-"]
+    advice = "The rules are unchanged. The command needs Linux, the program nft of the package nftables, and root."
+    try:
+        result = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
+    except OSError as error:
+        raise CommandError(f"Error setting up traffic redirection rules: {format_file_error('exec', error)}\n{advice}") from None
+    if result.returncode:
+        raise CommandError(f"Error setting up traffic redirection rules: {result.stderr.strip()}\n{advice}")
+
+
+REDIRECT_TRAFFIC: Final = Action(
+    "connect redirect-traffic [options]",
+    "Redirects the TCP connections of a network namespace to its sidecar",
+    _run,
+    (
+        *AGENT_FLAGS,
+        Flag("proxy-uid", help="ID or name of the user that runs the sidecar, and not the application. Required."),
+        Flag("proxy-id", help="ID of the registered sidecar, whose ports are used.",
+             excludes=("proxy-inbound-port", "proxy-outbound-port")),
+        Flag("node-name", help="Node in the catalog that has -proxy-id. Default: the services of the agent.",
+             needs=("proxy-id",)),
+        Flag("proxy-inbound-port", FlagType.UINT, "Port of the sidecar for incoming connections."),
+        Flag("proxy-outbound-port", FlagType.UINT, f"Port of the sidecar for outgoing connections. Default: {_OUTBOUND_PORT}."),
+        Flag("consul-dns-ip", help="IPv4 address that receives all DNS queries. Default with -consul-dns-port: 127.0.0.1."),
+        Flag("consul-dns-port", FlagType.UINT, "Port that receives all DNS queries. Default with -consul-dns-ip: 53."),
+        Flag("netns", help="Path of the network namespace, such as /run/netns/web. Default: that of this command.",
+             refuses_empty=True),
+        Flag("exclude-inbound-port", FlagType.LIST, "Port or `first:last` that clients reach directly. May be repeated."),
+        Flag("exclude-outbound-port", FlagType.LIST, "Port or `first:last` that is called directly. May be repeated."),
+        Flag("exclude-outbound-cidr", FlagType.LIST, "Address or network that is called directly. May be repeated."),
+        Flag("exclude-uid", FlagType.LIST, "ID or name of a user whose outgoing traffic is unchanged. May be repeated."),
+    ),
+    "It needs root and nftables. A second run replaces the rules. Connections that would avoid the sidecar, such as those over "
+    "IPv6, are refused. With -proxy-id, the token needs service:read for the sidecar and for its service.",
+    examples=("-proxy-uid=envoy -proxy-id=web-sidecar-proxy -netns=/run/netns/web", "-proxy-uid=1234 -proxy-inbound-port=20000"),
+)  # fmt: skip
