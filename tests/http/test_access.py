@@ -15,7 +15,7 @@ from discovery.model import methods
 from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import RemoteError
 from discovery.model.records import HealthCheck
-from discovery.model.requests import ChangesReply, IndexedConfigEntries
+from discovery.model.requests import ChangesReply
 from tests.features.cases import collect_lines
 from tests.http.conftest import ROUTES, ApiHarness, encode_request
 from tests.http.fakes import META
@@ -184,15 +184,6 @@ async def test_agent_token_is_set(api: ApiHarness) -> None:
 async def test_deregistration_of_unknown_id_is_an_error(api: ApiHarness, target: str, text: str) -> None:
     response = await api.request("PUT", f"/v1/agent/{target}/deregister/x", X_Consul_Token="agent")
     assert (response.status, response.text) == (404, text)
-
-
-async def test_gateway_lists_only_readable_services(api: ApiHarness) -> None:
-    services = [{"Name": "web"}, {"Name": "db"}]
-    entry = {"Kind": "ingress-gateway", "Name": "ig", "CreateIndex": 1, "ModifyIndex": 1}
-    entry |= {"Listeners": [{"Port": 80, "Protocol": "http", "Services": services}]}
-    api.delegate.replies[methods.CONFIG_ENTRY_GET] = IndexedConfigEntries(entries=[entry], **META)
-    listed = (await api.get("/v1/catalog/gateway-services/ig?token=reader")).json()
-    assert [item["Service"]["Name"] for item in listed] == ["web"]
 
 
 async def test_profiles_need_operator_permission_and_enable_debug(api: ApiHarness) -> None:

@@ -1,5 +1,8 @@
 """Reads of service instances with their health checks (reference: HTTP API 5.3 and 6)."""
 
+from collections.abc import Callable
+from typing import Any
+
 import pytest
 
 from discovery.model import records as m
@@ -168,6 +171,32 @@ def test_gateway_wildcard_matches_only_registered_services(harness: StoreHarness
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("new"))
     assert watch.fired
     assert gateways_for("new") == ["gw"]
+
+
+def test_terminating_wildcard_needs_a_target_outside_the_mesh(harness: StoreHarness) -> None:
+    harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("gw", kind="terminating-gateway"))
+    harness.apply(config_entry("terminating-gateway", "gw", Services=[{"Name": "*"}]))
+    proxy = m.Proxy(destination_service_name="db", destination_service_id="db")
+
+    def register(name: str, **fields: Any) -> None:
+        harness.register("n2", "10.0.0.2", skip_node_update=True, service=service(name, **fields))
+
+    steps: list[tuple[Callable[[], object], bool]] = [
+        (
+            lambda: harness.apply(config_entry("service-defaults", "db", Destination={"Addresses": ["a.example"], "Port": 1})),
+            True,
+        ),
+        (lambda: harness.apply(config_entry("service-defaults", "db")), False),
+        (lambda: register("db"), True),
+        (lambda: register("db-proxy", kind="connect-proxy", port=1, proxy=proxy), False),
+        (lambda: register("db", id="second", connect=m.Connect(native=True)), False),
+        (lambda: register("db", id="second"), True),
+    ]
+    for step, is_endpoint in steps:
+        watch = harness.watch(*harness.store.catalog_reads.instance_keys("DB", connect=True).topics)
+        step()
+        assert watch.fired
+        assert (("n2", "gw") in harness.store.catalog_reads.instance_keys("DB", connect=True).value) == is_endpoint
 
 
 def test_cached_health_is_never_outdated(harness: StoreHarness) -> None:

@@ -6,12 +6,17 @@ from typing import Any, Final
 import msgspec
 
 from .identifiers import fold
-from .naming import always
-from .records import CONSUL_SERVICE, CheckServiceNode, NodeService, Record
+from .methods import Method
+from .naming import always, new_list
+from .records import CheckServiceNode, NodeService, Record
+from .requests import QueryMeta, ServiceSpecificRequest
 from .service_rules import CONNECT_PROXY
 
 INGRESS: Final = "ingress-gateway"
 TERMINATING: Final = "terminating-gateway"
+SERVICE_KIND: Final = "service"
+DESTINATION_KIND: Final = "destination"
+"""Kind of a target outside the catalog, which a `service-defaults` entry with `Destination` describes."""
 _WILDCARD: Final = "*"
 
 
@@ -35,30 +40,34 @@ class GatewayService(Record, frozen=True, kw_only=True):
     key_file: str = ""
     sni: str = msgspec.field(name="SNI", default="")
     from_wildcard: bool = False
+    service_kind: str = ""
     create_index: int = always(int)
     modify_index: int = always(int)
 
 
+class IndexedGatewayServices(QueryMeta, frozen=True, kw_only=True):
+    services: list[GatewayService] = always(new_list)
+
+
+CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
+"""The mesh declares and serves this method. It is defined here because endpoints of the catalog call it."""
+
+
 def select_without_sidecar(instances: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
     """Return the instances that a terminating gateway connects to, from the results of `health/service` and `health/connect`."""
-    neighbors: dict[str, list[NodeService]] = {}
-    for proxy in proxies:
-        neighbors.setdefault(fold(proxy.node.node), []).append(proxy.service)
-    return [each for each in instances if is_outside_mesh(each.service, neighbors.get(fold(each.node.node), ()))]
+    sidecars = index_sidecars((proxy.node.node, proxy.service) for proxy in proxies)
+    return [each for each in instances if is_outside_mesh(each.node.node, each.service, sidecars)]
 
 
-def is_outside_mesh(instance: NodeService, neighbors: Iterable[NodeService]) -> bool:
-    """Return whether an instance is plain, is not native, and has no sidecar among `neighbors`, the services of its node."""
-    return not instance.kind and not instance.connect.native and not any(_is_sidecar(each, instance) for each in neighbors)
+def index_sidecars(services: Iterable[tuple[str, NodeService]]) -> set[tuple[str, str]]:
+    """Return node and destination ID of the proxies of one service, which are given with their nodes. All texts are folded."""
+    return {(fold(node), fold(each.proxy.destination_service_id)) for node, each in services if each.kind == CONNECT_PROXY}
 
 
-def _is_sidecar(service: NodeService, instance: NodeService) -> bool:
-    proxy = service.proxy
-    return (
-        service.kind == CONNECT_PROXY
-        and fold(proxy.destination_service_name) == fold(instance.service)
-        and fold(proxy.destination_service_id) in ("", fold(instance.id))
-    )
+def is_outside_mesh(node: str, instance: NodeService, sidecars: set[tuple[str, str]]) -> bool:
+    """Return whether an instance is plain, is not native, and has no sidecar. A proxy without an ID serves its whole node."""
+    node = fold(node)
+    return not (instance.kind or instance.connect.native or (node, "") in sidecars or (node, fold(instance.id)) in sidecars)
 
 
 def has_wildcard(entry: dict[str, Any]) -> bool:
@@ -66,8 +75,8 @@ def has_wildcard(entry: dict[str, Any]) -> bool:
 
 
 def list_gateway_services(entry: dict[str, Any], names: Iterable[str]) -> list[GatewayService]:
-    """Return the services of an entry, sorted by name and port. A wildcard matches `names`, except for the servers."""
-    services = _expand_wildcards(list(_parse_services(entry)), set(names) - {CONSUL_SERVICE})
+    """Return the services of an entry, sorted by name and port. A wildcard matches `names`."""
+    services = _expand_wildcards(list(_parse_services(entry)), set(names))
     return sorted(services, key=lambda service: (service.service.name, service.port))
 
 
@@ -102,11 +111,11 @@ def _parse_services(entry: dict[str, Any]) -> Iterator[GatewayService]:
 
 def _expand_wildcards(services: Sequence[GatewayService], names: Iterable[str]) -> Iterator[GatewayService]:
     """Replace each wildcard by the services in `names` that the gateway does not list explicitly."""
-    explicit_names = {service.service.name for service in services}
+    explicit_names = {fold(service.service.name) for service in services}
     for service in services:
         if service.service.name != _WILDCARD:
             yield service
             continue
         for name in names:
-            if name not in explicit_names:
+            if fold(name) not in explicit_names:
                 yield msgspec.structs.replace(service, service=Named(name), from_wildcard=True)

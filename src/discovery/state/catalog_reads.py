@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from discovery.model.config_entries import WILDCARD
+from discovery.model.gateway_services import DESTINATION_KIND, SERVICE_KIND, has_wildcard, index_sidecars, is_outside_mesh
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import (
@@ -45,7 +46,8 @@ from .catalog import (
 )
 from .catalog_tables import Key, with_status_time
 from .chunks import Chunks, select_in_chunks, sort_in_chunks
-from .config_entries import ConfigEntries, kind_topic
+from .config_entries import SERVICE_DEFAULTS, ConfigEntries, entry_topic, kind_topic
+from .discovery_chain import ConfigEntry
 from .lookup import has_meta, has_tags, narrow_instances
 from .node_rows import NodeRows, list_instances
 from .tables import Topics
@@ -202,10 +204,41 @@ class CatalogReads:
         gateways = set(self._config_entries.gateways_of(kind, name))
         topics = [kind_topic(kind)]
         if wildcard_gateways := self._config_entries.gateways_of(kind, WILDCARD):
-            topics.append(service_topic(name))
-            gateways.update(wildcard_gateways if any(not rows[key].kind for key in by_name[name]) else ())
+            topics += (service_topic(name), entry_topic(SERVICE_DEFAULTS, name))
+            gateways.update(wildcard_gateways if self.matches_wildcard(kind, name) else ())
         keys = [key for gateway in sorted(gateways) for key in by_name[gateway] if rows[key].kind == kind]
         return keys, (*topics, *map(service_topic, sorted(gateways)))
+
+    def gateway_entry(self, name: str) -> QueryResult[ConfigEntry | None]:
+        """Return the entry of an ingress or terminating gateway, with the topics of all that decides about its services."""
+        keys = [(kind, fold(name)) for kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY)]
+        entry = next(filter(None, map(self._config_entries.table.rows.get, keys)), None)
+        topics = [entry_topic(*key) for key in keys]
+        if entry and (entry["Kind"] == TERMINATING_GATEWAY or has_wildcard(dict(entry))):
+            topics += (SERVICES, kind_topic(SERVICE_DEFAULTS))
+        return self._topics.read(entry, *topics)
+
+    def matches_wildcard(self, gateway_kind: str, name: str) -> bool:
+        """Return whether the wildcard of an ingress or terminating gateway covers a service. `name` is folded.
+
+        A terminating gateway must have a target for the service, or its callers would fail there.
+        """
+        rows, keys = self._services.rows, self._services.by_name[name]
+        if name == CONSUL_SERVICE:
+            return False
+        if gateway_kind == INGRESS_GATEWAY:
+            return any(not rows[key].kind for key in keys)
+        sidecars = index_sidecars((key[0], rows[key]) for key in self._services.by_connect_name[name])
+        return self.find_linked_kind(name) == DESTINATION_KIND or any(
+            is_outside_mesh(key[0], rows[key], sidecars) for key in keys
+        )
+
+    def find_linked_kind(self, name: str) -> str:
+        """Return the `ServiceKind` of a folded name behind a terminating gateway. Instances take precedence, as in Consul."""
+        if self._services.by_name[name]:
+            return SERVICE_KIND
+        defaults = self._config_entries.table.rows.get((SERVICE_DEFAULTS, name))
+        return DESTINATION_KIND if defaults and defaults.get("Destination") else ""
 
     def _build_health(self, keys: Iterable[Key]) -> list[CheckServiceNode]:
         """Return instances with their checks: first those of the node, then those of the instance."""

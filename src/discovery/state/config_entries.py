@@ -27,6 +27,7 @@ from .discovery_chain import (
 from .tables import Changes, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
+SERVICE_DEFAULTS: Final = "service-defaults"
 
 _JWT_PROVIDER: Final = "jwt-provider"
 _INDEXES: Final = ("CreateIndex", "ModifyIndex")
@@ -137,7 +138,7 @@ class ConfigEntries:
     def _validate_intentions(self, key: tuple[str, str]) -> None:
         """Refuse a change after which permissions lack an HTTP protocol, or intentions lack their JWT provider."""
         kind, name = key
-        names = [name] if kind in (SERVICE_INTENTIONS, "service-defaults") else []
+        names = [name] if kind in (SERVICE_INTENTIONS, SERVICE_DEFAULTS) else []
         if kind in ("proxy-defaults", _JWT_PROVIDER):
             names = sorted(other for other_kind, other in self.table.rows if other_kind == SERVICE_INTENTIONS)
         for service in names:

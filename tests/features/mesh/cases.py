@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from discovery.features.mesh import schema as mesh
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.model import requests as r
-from discovery.model.gateway_services import Named
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
 from tests.features.cases import CLUSTER_ID, Case, Filter
 
 INTENTION: Final = mesh.Intention(source_name="web", destination_name="db", action="allow")
@@ -33,7 +33,7 @@ ACCESS_CASES: Final = (
         ("service:write:a", "service:read:b"),
     ),
     Case(mesh.CONFIG_ENTRY_RESOLVE, mesh.ServiceConfigRequest(name="web"), ("service:read:web",)),
-    Case(mesh.CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
+    Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
     Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
     Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
@@ -65,7 +65,7 @@ FILTERS: Final = (
         is_reported=False,
     ),
     Filter(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="service-b"), ("service",)),
-    Filter(mesh.CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
+    Filter(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
     Filter(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="other"), ("service",), is_reported=False),
     Filter(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention",)),
     Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{other to service-b}"), ("intention",)),

@@ -20,14 +20,14 @@ from discovery.model.config_entries import ResolverSubset
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, IndexedGatewayServices, list_gateway_services
 from discovery.model.records import CheckServiceNode, HealthCheck, MeshGateway, Node, NodeService, Proxy
 from discovery.model.requests import (
     AutopilotState,
-    ConfigEntryQuery,
     IndexedCheckServiceNodes,
-    IndexedConfigEntries,
     KeyringResponse,
     KeyringResponses,
+    ServiceSpecificRequest,
     TransferLeaderResponse,
 )
 from tests.http.conftest import ApiHarness
@@ -130,15 +130,13 @@ TERMINATING = {
 
 @pytest.fixture
 def gateways(api: ApiHarness) -> None:
-    entries = {("ingress-gateway", "ig"): INGRESS, ("terminating-gateway", "tg"): TERMINATING}
-
-    def read_entry(query: ConfigEntryQuery) -> IndexedConfigEntries:
-        entry = entries.get((query.kind, query.name))
-        return IndexedConfigEntries(entries=[entry] if entry else [], **META)
+    def list_services(query: ServiceSpecificRequest) -> IndexedGatewayServices:
+        entry = {"ig": INGRESS, "tg": TERMINATING}.get(query.service_name)
+        return IndexedGatewayServices(services=list_gateway_services(entry, ["web", "api"]) if entry else [], **META)
 
     instances = [instance("consul"), instance("web", tags=["a"]), instance("api", "critical")]
     api.delegate.replies |= {
-        methods.CONFIG_ENTRY_GET: read_entry,
+        CATALOG_GATEWAY_SERVICES: list_services,
         methods.INTERNAL_SERVICE_DUMP: IndexedCheckServiceNodes(nodes=instances, **META),
     }
 
@@ -168,7 +166,7 @@ async def test_terminating_gateway_services_are_returned(api: ApiHarness) -> Non
 @pytest.mark.usefixtures("gateways")
 async def test_unknown_gateway_has_no_services(api: ApiHarness) -> None:
     assert (await api.get("/v1/catalog/gateway-services/zz?index=3")).json() == []
-    assert (api.delegate.last_request.kind, api.delegate.last_request.min_query_index) == ("ingress-gateway", 3)
+    assert (api.delegate.last_request.service_name, api.delegate.last_request.min_query_index) == ("zz", 3)
     assert (await api.get("/v1/internal/ui/gateway-services-nodes/zz")).json() == []
     for target in ("catalog/gateway-services/", "internal/ui/gateway-services-nodes/"):
         response = await api.get(f"/v1/{target}")

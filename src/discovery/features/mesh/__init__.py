@@ -3,6 +3,7 @@
 from typing import Final
 
 from discovery.model.feature import Feature, Metric
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
 
 from . import schema
 
@@ -43,7 +44,7 @@ FEATURE: Final = Feature(
         schema.CONFIG_ENTRY_NAMES,
         schema.CONFIG_ENTRY_VALIDATE,
         schema.CONFIG_ENTRY_RESOLVE,
-        schema.CATALOG_GATEWAY_SERVICES,
+        CATALOG_GATEWAY_SERVICES,
         schema.DISCOVERY_CHAIN_GET,
         schema.INTERNAL_MESH_CONFIGURATION,
         schema.INTERNAL_TOPOLOGY,

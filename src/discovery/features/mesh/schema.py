@@ -10,7 +10,7 @@ import msgspec
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.discovery_chain import Chain
-from discovery.model.gateway_services import GatewayService, Named
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_dict, new_list, null
 from discovery.model.records import (
@@ -32,7 +32,6 @@ from discovery.model.requests import (
     QueryMeta,
     QueryOptions,
     Request,
-    ServiceSpecificRequest,
 )
 from discovery.model.timestamp import Timestamp
 
@@ -249,10 +248,6 @@ class ServiceConfig(QueryMeta, frozen=True, kw_only=True):
     meta: dict[str, str] | None = always(null)
 
 
-class IndexedGatewayServices(QueryMeta, frozen=True, kw_only=True):
-    services: list[GatewayService] = always(new_list)
-
-
 class TopologyRequest(QueryOptions, frozen=True, kw_only=True):
     name: str = always(str)
 
@@ -446,7 +441,6 @@ CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", ConfigEntryQuery, IndexedC
 CONFIG_ENTRY_NAMES: Final = Method("ConfigEntry.Names", ConfigEntryQuery, IndexedConfigEntries)
 CONFIG_ENTRY_VALIDATE: Final = Method("ConfigEntry.Validate", ConfigEntryRequest, ConfigEntryLocation)
 CONFIG_ENTRY_RESOLVE: Final = Method("ConfigEntry.ResolveServiceConfig", ServiceConfigRequest, ServiceConfig)
-CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
 INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)

@@ -14,7 +14,7 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
-from discovery.model.gateway_services import GatewayService
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.identifiers import fold
 from discovery.model.naming import always
 from discovery.model.records import Node, Record, ServiceNode
@@ -38,7 +38,6 @@ from discovery.tasks import runtime
 from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
 
 from .access import server_decides
-from .gateway_services import read_gateway_services
 from .results import sort_by_distance
 
 _register_body: Final = Decoder(RegisterRequest, CATALOG_RULES)
@@ -158,8 +157,14 @@ async def read_node_services(context: RequestContext) -> Reply:
 
 @documented("Lists the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[GatewayService])
 async def list_gateway_services(context: RequestContext) -> Reply:
-    services, meta = await read_gateway_services(context, context.require_subpath("Missing gateway name"))
-    return await context.query_reply(services or [], meta, consistency=True)
+    reply = await read_gateway_services(context)
+    return await context.query_reply(reply.services, reply, consistency=True)
+
+
+async def read_gateway_services(context: RequestContext) -> IndexedGatewayServices:
+    """Return the readable services of the gateway in the path."""
+    request = ServiceSpecificRequest(service_name=context.require_subpath("Missing gateway name"), **context.query_options())
+    return await context.call(CATALOG_GATEWAY_SERVICES, request)
 
 
 async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:

@@ -29,7 +29,7 @@ from discovery.tasks import in_batches, join_in_steps
 from discovery.transport.filtering import apply_filter
 
 from .access import server_decides
-from .gateway_services import read_gateway_services
+from .catalog import read_gateway_services
 from .results import nullify_check_lists, nullify_service_lists
 
 
@@ -87,7 +87,7 @@ async def _read_summaries(
     "Lists summaries of the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[ServiceSummary]
 )
 async def list_gateway_services(context: RequestContext) -> Reply:
-    services, meta = await read_gateway_services(context, context.require_subpath("Missing gateway name"))
+    reply = await read_gateway_services(context)
     all_summaries, _, _ = await _read_summaries(context, context.request_fields())
     summaries = {summary.name: summary for summary in all_summaries}
     exposed = [
@@ -95,9 +95,9 @@ async def list_gateway_services(context: RequestContext) -> Reply:
             summaries.get(service.service.name, ServiceSummary(name=service.service.name)),
             gateway_config=GatewayConfig(addresses=_build_ingress_addresses(context, service)),
         )
-        for service in services or ()
+        for service in reply.services
     ]
-    return await context.query_reply(exposed, meta)
+    return await context.query_reply(exposed, reply)
 
 
 def _build_ingress_addresses(context: RequestContext, service: GatewayService) -> list[str] | None:

@@ -1,4 +1,4 @@
-"""Endpoints that Consul's client agents need for their proxies and gateways. Our agents read the entries themselves."""
+"""Services of a gateway, and the settings that Consul's client agents need for their proxies."""
 
 from functools import partial
 
@@ -7,14 +7,23 @@ import msgspec
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
 from discovery.local.central_merge import list_entry_names, merge_defaults
-from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.gateway_services import INGRESS, TERMINATING, GatewayService, has_wildcard, list_gateway_services
+from discovery.model.gateway_services import (
+    CATALOG_GATEWAY_SERVICES,
+    TERMINATING,
+    GatewayService,
+    IndexedGatewayServices,
+    has_wildcard,
+    list_gateway_services,
+)
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import NodeService, Proxy, Upstream
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
+from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.state.store import StateStore
+from discovery.tasks import Pauses
 
 from . import access
 
@@ -27,7 +36,7 @@ def install(server: ServerContext) -> None:
         allow_stale=True,
     )
     server.add_endpoint(
-        schema.CATALOG_GATEWAY_SERVICES,
+        CATALOG_GATEWAY_SERVICES,
         partial(_list_gateway_services, server),
         rule=Rule(
             check=requires(SERVICE, READ, lambda request: request.service_name), filter=keep("services", _sees_linked, SERVICE)
@@ -77,25 +86,34 @@ async def _filter_upstreams(call: Call, reply: schema.ServiceConfig) -> schema.S
     return msgspec.structs.replace(reply, upstream_configs=visible)
 
 
-async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecificRequest) -> schema.IndexedGatewayServices:
-    def read() -> QueryResult[dict[str, object] | None]:
-        results = [server.store.config_entries.get(kind, request.service_name) for kind in (INGRESS, TERMINATING)]
-        entry = next((dict(result.value) for result in results if result.value), None)
-        indexes, topics = [result.index for result in results], [topic for result in results for topic in result.topics]
-        if entry is not None and has_wildcard(entry):
-            summaries = server.store.catalog_reads.service_summaries()
-            indexes.append(summaries.index)
-            topics += summaries.topics
-        return QueryResult(max(indexes), entry, tuple(topics))
+async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecificRequest) -> IndexedGatewayServices:
+    """List the services with pauses. A change during them raises the index, so the next blocking query returns at once."""
 
-    result = await server.blocking_queries.run_request(request, read)
-    names = []
-    if result.value is not None and has_wildcard(result.value):
-        query = r.QueryOptions(token=request.token, allow_stale=request.allow_stale)
-        summaries = await server.dispatcher.call(methods.INTERNAL_SERVICE_SUMMARIES, query)
-        names = [summary.name for summary in summaries.services if not summary.kind]
-    services = [] if result.value is None else list_gateway_services(result.value, names)
-    return server.build_reply(schema.IndexedGatewayServices, request, result.index or 1, services=services)
+    async def pause() -> None:
+        await pauses.pause_if_due()
+        await server.replica.finish_entry()
+
+    result = await server.blocking_queries.run_request(
+        request, lambda: server.store.catalog_reads.gateway_entry(request.service_name)
+    )
+    entry, pauses, names, services = dict(result.value or {}), Pauses(), [], []
+    for name in _list_known_names(server.store) if entry and has_wildcard(entry) else ():
+        await pause()
+        if server.store.catalog_reads.matches_wildcard(entry["Kind"], fold(name)):
+            names.append(name)
+    for linked in list_gateway_services(entry, names) if entry else ():
+        await pause()
+        kind = server.store.catalog_reads.find_linked_kind(fold(linked.service.name)) if entry["Kind"] == TERMINATING else ""
+        services.append(msgspec.structs.replace(linked, service_kind=kind))
+    return server.build_reply(IndexedGatewayServices, request, result.index or 1, services=services)
+
+
+def _list_known_names(store: StateStore) -> list[str]:
+    """Return the names of all services that have instances or `service-defaults`."""
+    services = store.catalog.services
+    rows = store.config_entries.table.rows.items()
+    others = (entry["Name"] for (kind, name), entry in rows if kind == SERVICE_DEFAULTS and not services.by_name[name])
+    return [*services.tag_counts, *others]
 
 
 def _sees_linked(call: Call, linked: GatewayService) -> bool:

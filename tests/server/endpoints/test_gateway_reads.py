@@ -1,0 +1,79 @@
+"""Reads that combine the catalog with configuration entries: services of gateways, and proxies with their central settings."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.features.mesh import schema
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
+from discovery.model.records import NodeService, Proxy
+from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
+from tests.server.rig import Node, wait_until
+
+DESTINATION = {"Addresses": ["bank.example"], "Port": 443}
+
+
+class Rig:
+    def __init__(self, node: Node, tokens: Tokens) -> None:
+        self.node, self.tokens = node, tokens
+
+    async def register(self, name: str, **fields: Any) -> None:
+        service = NodeService(**{"id": name, "service": name, "port": 80, **fields})
+        await self.node.call(
+            methods.CATALOG_REGISTER, r.RegisterRequest(node="n1", address="10.0.0.1", service=service, token=ROOT)
+        )
+
+    async def write(self, kind: str, name: str, **fields: Any) -> None:
+        await self.node.call(
+            schema.CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind=kind, name=name, entry=fields, token=ROOT)
+        )
+
+    async def watch(self, method: methods.Method[Any, Any], request: Any, change: Awaitable[None]) -> Any:
+        """Return the reply of a blocking query that `change` must end."""
+        index = (await self.node.call(method, request)).index
+        query = asyncio.ensure_future(self.node.call(method, replace(request, min_query_index=index, max_query_time=30 * 10**9)))
+        await wait_until(lambda: self.node.server.blocking_queries.waiting > 0, "the query to wait")
+        await change
+        reply = await query
+        assert reply.index > index
+        return reply
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    async with start_protected_cluster(tmp_path, 1) as (cluster, tokens):
+        yield Rig(await cluster.leader(), tokens)
+
+
+async def test_terminating_wildcard_lists_destinations_and_services_without_sidecar(rig: Rig) -> None:
+    for name in ("consul", "db", "web", "named"):
+        await rig.register(name)
+    await rig.register("web-proxy", kind="connect-proxy", proxy=Proxy(destination_service_name="web"))
+    await rig.write("service-defaults", "empty", Protocol="http")
+    await rig.write("terminating-gateway", "out", Services=[{"Name": "*"}, {"Name": "NAMED"}, {"Name": "later"}])
+    request = r.ServiceSpecificRequest(service_name="out", token=ROOT)
+    reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.write("service-defaults", "bank", Destination=DESTINATION))
+    assert [(each.service.name, each.service_kind, each.from_wildcard) for each in reply.services] == [
+        ("NAMED", "service", False), ("bank", "destination", True), ("db", "service", True), ("later", "", False),
+    ]  # fmt: skip
+    reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.register("later"))
+    assert reply.services[-1].service_kind == "service"
+    token = await rig.tokens.grant("some", "service:read:out", "service:read:bank")
+    reply = await rig.node.call(CATALOG_GATEWAY_SERVICES, replace(request, token=token))
+    assert [each.service.name for each in reply.services] == ["bank"]
+
+
+async def test_ingress_wildcard_lists_registered_services(rig: Rig) -> None:
+    await rig.register("consul")
+    await rig.register("web-proxy", kind="connect-proxy", proxy=Proxy(destination_service_name="web"))
+    await rig.write("service-defaults", "bank", Destination=DESTINATION)
+    await rig.write("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
+    request = r.ServiceSpecificRequest(service_name="in", token=ROOT)
+    reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.register("web"))
+    assert [each.service.name for each in reply.services] == ["web"]
