@@ -289,6 +289,11 @@ class CatalogReads:
 
         return self._scan(list_items, NODES, SERVICES, CHECKS)
 
+    def gateways(self, kind: str) -> QueryResult[list[CheckServiceNode]]:
+        """Return what `service_dump` returns for a kind of gateway. Checks of other services do not change the index."""
+        found = self._build_health(self._services.by_gateway_kind[kind])
+        return self._topics.read(found, SERVICES, *map(service_topic, sorted({fold(row.service.service) for row in found})))
+
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def _list_checks(self, keys: Iterable[Key]) -> list[HealthCheck]:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
+from discovery.model.service_rules import GATEWAYS
 
 from .ordered_map import OrderedMap
 from .services import connect_name
@@ -59,9 +60,12 @@ class ServiceTable(Table[Key, NodeService]):
         self.by_connect_name: Index[str, Key, NodeService] = Index(_connect_names)
         self.by_upstream: Index[str, Key, NodeService] = Index(_upstream_names)
         """Proxies by the folded names of their upstreams."""
+        self.by_gateway_kind: Index[str, Key, NodeService] = Index(
+            lambda _key, service: (service.kind,) if service.kind in GATEWAYS else ()
+        )
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The tag None counts all instances of the name."""
-        super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream)
+        super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         super()._set_row(key, old, new)

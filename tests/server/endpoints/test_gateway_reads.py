@@ -12,7 +12,7 @@ from discovery.features.mesh import schema
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
-from discovery.model.records import NodeService, Proxy
+from discovery.model.records import HealthCheck, NodeService, Proxy
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
 from tests.server.rig import Node, wait_until
 
@@ -77,3 +77,22 @@ async def test_ingress_wildcard_lists_registered_services(rig: Rig) -> None:
     request = r.ServiceSpecificRequest(service_name="in", token=ROOT)
     reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.register("web"))
     assert [each.service.name for each in reply.services] == ["web"]
+
+
+async def test_dump_of_gateways_ignores_checks_of_other_services(rig: Rig) -> None:
+    async def add_check(check_id: str, service_id: str) -> None:
+        check = HealthCheck(check_id=check_id, service_id=service_id)
+        await rig.node.call(methods.CATALOG_REGISTER, r.RegisterRequest(node="n1", address="10.0.0.1", check=check, token=ROOT))
+
+    await rig.register("web")
+    await rig.register("out", kind="terminating-gateway")
+    request = r.ServiceDumpRequest(service_kind="mesh-gateway", use_service_kind=True, token=ROOT)
+    for change in (
+        rig.register("b", kind="mesh-gateway"), rig.register("a", kind="mesh-gateway"), add_check("own", "a"),
+        add_check("node", ""), rig.register("b"),
+    ):  # fmt: skip
+        reply = await rig.watch(methods.INTERNAL_SERVICE_DUMP, request, change)
+        everything = await rig.node.call(methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(token=ROOT))
+        assert reply.nodes == [row for row in everything.nodes if row.service.kind == "mesh-gateway"]
+    await add_check("other", "web")
+    assert (await rig.node.call(methods.INTERNAL_SERVICE_DUMP, request)).index == reply.index

@@ -20,6 +20,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, ServiceNode, misuses_reserved_id
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
+from discovery.model.service_rules import GATEWAYS
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
 from discovery.server.context import ServerContext
@@ -151,8 +152,10 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.INTERNAL_SERVICE_DUMP,
         "nodes",
-        _catalog_read(
-            lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times)
+        lambda s, q: s.catalog_reads.gateways(q.service_kind),
+        long=_catalog_read(
+            lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times),
+            lambda s, q: q.with_times or not (q.use_service_kind and q.service_kind in GATEWAYS),
         ),
         rule=Rule(
             filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE),
