@@ -30,6 +30,7 @@ OUR_CLIENT: Final = "our client of Consul's server"
 
 DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"(catalog/services|config/[a-z-]+)\?.*filter=": ((), "the servers of 1.8.7 ignore the filter"),
+    r".*[?&]merge-central-config": ((CONSUL_CLIENT, OUR_CLIENT), "1.8.7 lacks the parameter"),
     r"health/ingress/.*tag=": ((), "Consul's servers return the instances of the service instead of its gateways"),
     r"health/services|operator/(usage|autopilot/state)|connect/intentions/exact": ((CONSUL_CLIENT,), "1.8.7 lacks the route"),
     r"(acl/token|connect/ca/roots).*[?&](expanded|servicename|pem)": ((CONSUL_CLIENT,), "1.8.7 lacks the parameter"),
@@ -294,7 +295,7 @@ def read_as_newer_client(target: Target, template: str, request: Request) -> Res
         **({path_field: request.path.rpartition("/")[2]} if path_field else {}),
         **{field: params.pop(name) for name, field in TEXT_FIELDS.items() if name in params},
         "PeerName": "",
-        "MergeCentralConfig": False,
+        "MergeCentralConfig": params.pop("merge-central-config", None) is not None,
         "AllowStale": params.pop("stale", None) is not None,
         "MinQueryIndex": int(params.pop("index", 0)),
         "MaxQueryTime": 10**6,

@@ -14,13 +14,13 @@ import msgspec
 
 from discovery.acl.identity import is_refusal
 from discovery.model import methods
+from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryQuery
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .central_merge import EntryName, list_entry_names, merge_defaults
 from .definitions import FILE
 from .entries import ServiceEntry
 from .persist import Folder, SavedDefaults

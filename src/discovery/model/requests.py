@@ -158,6 +158,8 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """As in `ServiceDumpRequest`, for `Health.ServiceNodes`."""
     health_filter_type: int = 0
     """For `Health.ServiceNodes`, from Consul's agents after 1.16. 1: no instances with a critical check. 2: only passing ones."""
+    merge_central_config: bool = False
+    """Return proxies and gateways with `proxy-defaults` and `service-defaults` merged in."""
 
     def list_required_tags(self) -> list[str]:
         """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
@@ -170,6 +172,8 @@ class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     node: str = always(str)
     with_times: bool = False
     """As in `ServiceDumpRequest`, for `Health.NodeChecks`."""
+    merge_central_config: bool = False
+    """As in `ServiceSpecificRequest`, for `Catalog.NodeServiceList`."""
 
 
 class ChecksInStateRequest(SourcedQuery, frozen=True, kw_only=True):

@@ -70,7 +70,6 @@ _SCOPES: Final = (
 _UNSUPPORTED: Final = {
     **dict.fromkeys(_SCOPES, "this cluster has no namespaces and no partitions"),
     **dict.fromkeys(("Peer", "PeerName", "SamenessGroup"), "this cluster has no peers"),
-    "MergeCentralConfig": "read a proxy with its central configuration from /v1/agent/service/ of its agent",
 }
 """Fields of Consul's requests that change the result, and that we do not apply, with the explanation for the caller."""
 _ANY_SCOPE: Final = ("default", "*")

@@ -18,8 +18,8 @@ from discovery.features.mesh.entry_body import decode_entry
 from discovery.features.mesh.envoy.values import get_setting
 from discovery.features.watches.validation import read_watches
 from discovery.http.request.json_body import Decoder, FieldRules, unwrap_optional
-from discovery.local.central_merge import merge_defaults
 from discovery.model.acl import AuthMethod
+from discovery.model.central_merge import merge_defaults
 from discovery.model.records import NodeService, Proxy
 from tests.config.helpers import load_options
 

@@ -1,7 +1,7 @@
 """Reads that combine the catalog with configuration entries: services of gateways, and proxies with their central settings."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from discovery.features.mesh import schema
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
-from discovery.model.records import HealthCheck, NodeService, Proxy
+from discovery.model.records import HealthCheck, NodeService, Proxy, Upstream
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
 from tests.server.rig import Node, wait_until
 
@@ -96,3 +96,26 @@ async def test_dump_of_gateways_ignores_checks_of_other_services(rig: Rig) -> No
         assert reply.nodes == [row for row in everything.nodes if row.service.kind == "mesh-gateway"]
     await add_check("other", "web")
     assert (await rig.node.call(methods.INTERNAL_SERVICE_DUMP, request)).index == reply.index
+
+
+async def test_merged_proxies_follow_their_entries(rig: Rig) -> None:
+    for name, config in (("a", None), ("b", None), ("c", {"protocol": "tcp"})):
+        upstreams = [Upstream(destination_name="db", local_bind_port=1)]
+        proxy = Proxy(destination_service_name="web", destination_service_id=name, upstreams=upstreams, config=config)
+        await rig.register("web-proxy", id=name, kind="connect-proxy", proxy=proxy)
+    await rig.write("service-defaults", "db", Protocol="grpc")
+    token = await rig.tokens.grant("some", "service:read:web", "service:read:web-proxy", "node:read:n1")
+    service = r.ServiceSpecificRequest(service_name="web", connect=True, token=token, merge_central_config=True)
+    node = r.NodeSpecificRequest(node="n1", token=token, merge_central_config=True)
+    reads: list[tuple[Any, Any, str, Callable[[Any], list[Proxy]]]] = [
+        (methods.HEALTH_SERVICE_NODES, service, "http", lambda reply: [row.service.proxy for row in reply.nodes]),
+        (methods.CATALOG_SERVICE_NODES, service, "http2", lambda reply: [row.service_proxy for row in reply.service_nodes]),
+        (methods.CATALOG_NODE_SERVICE_LIST, node, "grpc", lambda reply: [row.proxy for row in reply.node_services.services]),
+    ]
+    for method, request, protocol, list_proxies in reads:
+        proxies = list_proxies(await rig.watch(method, request, rig.write("service-defaults", "web", Protocol=protocol)))
+        assert [(each.destination_service_id, each.config) for each in proxies] == [
+            ("a", {"protocol": protocol}), ("b", {"protocol": protocol}), ("c", {"protocol": "tcp"}),
+        ]  # fmt: skip
+        assert [each.config for each in proxies[1].upstreams or ()] == [{"protocol": "grpc"}]
+        assert list_proxies(await rig.node.call(method, replace(request, merge_central_config=False)))[0].config is None

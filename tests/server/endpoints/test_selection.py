@@ -179,7 +179,6 @@ async def test_fields_that_would_be_dropped_are_refused(rig: Rig) -> None:
     names = {"SourceName": "a", "DestinationName": "b"}
     for method, fields, name in (
         ("Health.ServiceNodes", WEB | {"PeerName": "other"}, "PeerName"),
-        ("Health.ServiceNodes", WEB | {"MergeCentralConfig": True}, "MergeCentralConfig"),
         ("Catalog.Deregister", node | {"PeerName": "other"}, "PeerName"),
         ("Catalog.Register", node | {"Checks": [{"Name": "c", "Partition": "other"}]}, "Partition"),
         ("KVS.Apply", {"Op": "set", "DirEnt": {"Key": "a", "Value": b"\xff", "Namespace": "other"}}, "Namespace"),

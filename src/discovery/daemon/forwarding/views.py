@@ -229,7 +229,7 @@ class Views:
         return not is_decided_locally(HEALTH_SERVICE_NODES, request, self._options.datacenter)
 
     def _is_suitable(self, request: ServiceSpecificRequest) -> bool:
-        if request.require_consistent or request.with_times or request.service_address:
+        if request.require_consistent or request.with_times or request.service_address or request.merge_central_config:
             return False
         # A subscription does not tell whether another datacenter still responds, so it only reports changes there.
         return request.min_query_index > 0 or (request.allow_stale and not self._is_remote(request))

@@ -1,6 +1,8 @@
 """`/v1/catalog/`: queries for nodes and services, and their registration without an agent."""
 
-from typing import Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -13,7 +15,7 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.identifiers import fold
 from discovery.model.naming import always
@@ -39,6 +41,10 @@ from discovery.transport.filtering import apply_filter, filter_node_service_list
 
 from .access import server_decides
 from .results import sort_by_distance
+
+T = TypeVar("T")
+
+MERGE: Final = "merge-central-config"
 
 _register_body: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
@@ -113,7 +119,7 @@ async def _list_filtered_services(context: RequestContext) -> Reply:
     return await result.to_reply(await list_matching_services(context.params.get("filter"), meta, result.reply.nodes))
 
 
-@documented("Lists the instances of a service.", subpath="{service}", params=INSTANCES, reply=list[ServiceNode])
+@documented("Lists the instances of a service.", subpath="{service}", params=(*INSTANCES, MERGE), reply=list[ServiceNode])
 async def list_instances(context: RequestContext) -> Reply:
     return await _query_instances(context, connect=False)
 
@@ -121,7 +127,7 @@ async def list_instances(context: RequestContext) -> Reply:
 @documented(
     "Lists the instances of a service that support the service mesh.",
     subpath="{service}",
-    params=INSTANCES,
+    params=(*INSTANCES, MERGE),
     reply=list[ServiceNode],
 )
 async def list_connect_instances(context: RequestContext) -> Reply:
@@ -129,7 +135,8 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 
 
 async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
-    result = await read_cached(context, methods.CATALOG_SERVICE_NODES, build_service_request(context, connect=connect))
+    request = build_service_request(context, connect=connect)
+    result = await read_merged(context, partial(read_cached, context, methods.CATALOG_SERVICE_NODES), request)
     reply: IndexedServiceNodes = result.reply
     items = await apply_filter(context.params.get("filter"), ServiceNode, reply.service_nodes)
     return await result.to_reply(await sort_by_distance(context, items, lambda instance: instance.node))
@@ -146,11 +153,11 @@ async def read_node(context: RequestContext) -> Reply:
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
 
-@documented("Reads a node with its services as a list.", subpath="{node}", params=(*READ, "filter"), reply=NodeServiceList)
+@documented("Reads a node with its services as a list.", subpath="{node}", params=(*READ, "filter", MERGE), reply=NodeServiceList)
 async def read_node_services(context: RequestContext) -> Reply:
     request = await _prepare_node_request(context)
     reply: IndexedNodeServiceList
-    reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICE_LIST, request)
+    reply, cache_policy = await read_merged(context, partial(context.read, methods.CATALOG_NODE_SERVICE_LIST), request)
     node_services = (await filter_node_service_list(context.params.get("filter"), reply)).node_services
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
@@ -165,6 +172,19 @@ async def read_gateway_services(context: RequestContext) -> IndexedGatewayServic
     """Return the readable services of the gateway in the path."""
     request = ServiceSpecificRequest(service_name=context.require_subpath("Missing gateway name"), **context.query_options())
     return await context.call(CATALOG_GATEWAY_SERVICES, request)
+
+
+async def read_merged(
+    context: RequestContext, read: Callable[[Any], Awaitable[T]], request: ServiceSpecificRequest | NodeSpecificRequest
+) -> T:
+    """Call `read`, and apply `?merge-central-config`. Servers of 0.3.0 refuse it. It is then ignored, as by their agents."""
+    if MERGE in context.params:
+        try:
+            return await read(msgspec.structs.replace(request, merge_central_config=True))
+        except DiscoveryError as error:
+            if "MergeCentralConfig True is not supported" not in error.text:
+                raise
+    return await read(request)
 
 
 async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:

@@ -1,6 +1,7 @@
 """`/v1/health/`: health checks, and services with their health checks."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -29,7 +30,7 @@ from discovery.tasks import Pauses, in_batches
 from discovery.transport.filtering import apply_filter
 
 from .access import server_decides
-from .catalog import build_service_request
+from .catalog import MERGE, build_service_request, read_merged
 from .results import sort_by_distance
 
 
@@ -70,7 +71,7 @@ async def _query_checks(context: RequestContext, method: methods.Method[QueryT, 
 @documented(
     "Lists the instances of a service with their checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing", "status-times"),
+    params=(*INSTANCES, "passing", "status-times", MERGE),
     reply=list[CheckServiceNode],
 )
 async def list_instances(context: RequestContext) -> Reply:
@@ -80,7 +81,7 @@ async def list_instances(context: RequestContext) -> Reply:
 @documented(
     "Lists the instances of a service that support the service mesh, with their checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing", "status-times"),
+    params=(*INSTANCES, "passing", "status-times", MERGE),
     reply=list[CheckServiceNode],
 )
 async def list_connect_instances(context: RequestContext) -> Reply:
@@ -90,7 +91,7 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 @documented(
     "Lists the ingress gateways that expose a service, with their checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing"),
+    params=(*INSTANCES, "passing", MERGE),
     reply=list[CheckServiceNode],
 )
 async def list_ingress_instances(context: RequestContext) -> Reply:
@@ -105,7 +106,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     if gateway_tags := request.list_required_tags() if ingress else []:
         request = replace(request, service_tags=None, tag_filter=False)
     only_passing = "passing" in context.params
-    result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
+    result = await read_merged(context, partial(read_cached, context, methods.HEALTH_SERVICE_NODES), request)
     reply: IndexedCheckServiceNodes = result.reply
     key = context.find_list_key(result.cache_policy) if only_passing or "filter" in context.params else None
     is_shared = key is not None or context.shared is not None

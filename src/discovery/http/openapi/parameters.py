@@ -68,6 +68,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     },
     "maintenance": _flag("Only the checks that stand for maintenance mode."),
     "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),
+    "merge-central-config": _flag("Merge `proxy-defaults` and `service-defaults` into proxies and gateways."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),
     "node-checks": _flag("Add the checks of the nodes on which the service runs."),

@@ -14,7 +14,7 @@ _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
-    "logjson", "maintenance",
+    "logjson", "maintenance", "merge-central-config",
     "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
     "samples", "stale", "status-times", "wan", "with-start",
 })  # fmt: skip

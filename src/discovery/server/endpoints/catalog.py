@@ -29,6 +29,7 @@ from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.timestamps import current_time
 from discovery.state.catalog import CHECKS, NODES, SERVICES
 from discovery.state.catalog_reads import CatalogReads, read_usage
+from discovery.state.central_settings import CentralSettings
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
 from discovery.state.services import validate_service
@@ -319,7 +320,7 @@ async def _compare(server: ServerContext, registrations: Sequence[RegisterReques
 
 def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name or q.service_address, "Must provide service name")
-    return store.catalog_reads.service_nodes(
+    result = store.catalog_reads.service_nodes(
         q.service_name,
         tags=q.list_required_tags(),
         address=q.service_address,
@@ -327,6 +328,7 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
         ingress=q.ingress,
         meta_filters=q.node_meta_filters,
     )
+    return CentralSettings(store.config_entries).merge_instances(result) if q.merge_central_config else result
 
 
 def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
@@ -334,6 +336,8 @@ def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> Quer
     result = store.catalog_reads.check_service_nodes(
         q.service_name, tags=q.list_required_tags(), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
     )
+    if q.merge_central_config:
+        result = CentralSettings(store.config_entries).merge_health(result)
     if not q.with_times:
         return result
     add_times = store.catalog_reads.add_status_times
@@ -360,7 +364,8 @@ def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[A
 
 def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
-    return store.catalog_reads.node_service_list(q.node)
+    result = store.catalog_reads.node_service_list(q.node)
+    return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config else result
 
 
 def _catalog_read(
@@ -395,5 +400,5 @@ def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
 
 
 def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
-    is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address)
+    is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address or q.merge_central_config)
     return is_plain and store.service_is_large(q.service_name, with_times=q.with_times)

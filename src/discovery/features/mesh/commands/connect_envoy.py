@@ -27,7 +27,7 @@ from discovery.features.mesh.envoy.inputs import INGRESS
 from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusals
 from discovery.features.mesh.envoy.tls import build_tls_socket
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json
-from discovery.local.central_merge import list_entry_names, merge_defaults
+from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import NodeService, Proxy

@@ -10,7 +10,7 @@ import msgspec
 from discovery.cli.client import Client, RequestError, StatusError
 from discovery.features.mesh.envoy.support import find_overrides, find_refusals
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol, get_setting
-from discovery.local.central_merge import EntryName, list_entry_names, merge_defaults
+from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.records import NodeService, Proxy
 from discovery.telemetry import fields
 

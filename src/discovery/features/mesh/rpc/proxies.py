@@ -6,8 +6,8 @@ import msgspec
 
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
-from discovery.local.central_merge import list_entry_names, merge_defaults
 from discovery.model import requests as r
+from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.gateway_services import (
     CATALOG_GATEWAY_SERVICES,
     TERMINATING,

@@ -10,7 +10,7 @@ from discovery.features.mesh.envoy.ingress import list_certificate_names, list_s
 from discovery.features.mesh.envoy.inputs import INGRESS, Destination, Endpoint, IngressInputs, Inputs, Intentions, SidecarInputs
 from discovery.features.mesh.envoy.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.features.mesh.envoy.values import get_number, get_protocol
-from discovery.local.central_merge import list_entry_names, merge_defaults
+from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD
 from discovery.model.discovery_chain import ChainTarget
 from discovery.model.records import NodeService, Upstream

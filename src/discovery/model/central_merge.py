@@ -9,8 +9,8 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from discovery.model.naming import match_names
-from discovery.model.records import MeshGateway, NodeService, Proxy, Upstream
+from .naming import match_names
+from .records import MeshGateway, NodeService, Proxy, Upstream
 
 Entry: TypeAlias = Mapping[str, Any]
 EntryName: TypeAlias = tuple[str, str]

@@ -1,0 +1,63 @@
+"""Results of catalog reads in which proxies and gateways have their central settings (`?merge-central-config`).
+
+As in Consul, a token that may read an instance gets its settings, and needs no permission for the entries.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.model.central_merge import Entry, EntryName, list_entry_names, merge_defaults
+from discovery.model.query import QueryResult
+from discovery.model.records import CheckServiceNode, NodeService, Proxy, ServiceNode
+from discovery.model.requests import NodeServiceList
+
+from .config_entries import ConfigEntries
+
+T = TypeVar("T")
+
+_INSTANCE_FIELDS: Final = {"destination_service_id": "", "local_service_address": "", "local_service_port": 0}
+
+
+class CentralSettings:
+    """Merge for one result. The merged result also has the indexes and the topics of the entries that it needed."""
+
+    def __init__(self, entries: ConfigEntries) -> None:
+        self._entries = entries
+        self._reads: dict[EntryName, QueryResult[Any]] = {}
+        self._merged: dict[tuple[str, str], Proxy] = {}
+
+    def merge_health(self, result: QueryResult[list[CheckServiceNode]]) -> QueryResult[list[CheckServiceNode]]:
+        return self._convert(result, lambda rows: [replace(row, service=self._merge(row.service)) for row in rows])
+
+    def merge_instances(self, result: QueryResult[list[ServiceNode]]) -> QueryResult[list[ServiceNode]]:
+        def merge(row: ServiceNode) -> ServiceNode:
+            service = NodeService(kind=row.service_kind, service=row.service_name, proxy=row.service_proxy)
+            return replace(row, service_proxy=self._merge(service).proxy)
+
+        return self._convert(result, lambda rows: list(map(merge, rows)))
+
+    def merge_node(self, result: QueryResult[NodeServiceList]) -> QueryResult[NodeServiceList]:
+        return self._convert(result, lambda node: replace(node, services=list(map(self._merge, node.services or ())) or None))
+
+    def _convert(self, result: QueryResult[T], convert: Callable[[T], T]) -> QueryResult[T]:
+        value = convert(result.value)
+        reads = (result, *self._reads.values())
+        return QueryResult(max(read.index for read in reads), value, tuple(topic for read in reads for topic in read.topics))
+
+    def _merge(self, service: NodeService) -> NodeService:
+        if not service.kind:
+            return service
+        # The merge is slow, and the thousands of sidecars of a service usually differ only in fields that it does not read.
+        own = {name: getattr(service.proxy, name) for name in _INSTANCE_FIELDS}
+        common = replace(service.proxy, **_INSTANCE_FIELDS)
+        key = (service.service, repr(common))
+        if key not in self._merged:
+            entries = {name: self._read(name) for name in sorted(list_entry_names(service))}
+            self._merged[key] = merge_defaults(replace(service, proxy=common), entries)
+        return replace(service, proxy=replace(self._merged[key], **own))
+
+    def _read(self, name: EntryName) -> Entry:
+        read = self._reads[name] = self._entries.get(*name)
+        return read.value or {}
