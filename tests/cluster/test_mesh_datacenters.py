@@ -189,6 +189,10 @@ def test_private_keys_are_in_no_response_log_line_or_error(servers: tuple[Agent,
     send(servers[0], "PUT", CONFIGURATION, {"Provider": "consul", "Config": {"PrivateKey": key, "RootCert": bundle}})
     send(servers[0], "PUT", "config", {"Kind": "inline-certificate", "Name": "c", "Certificate": bundle, "PrivateKey": key})
     wait_for_same_root(*servers)
+    listener = {"Name": "tls", "Port": 443, "TLS": {"Certificates": [{"Name": "c"}]}}
+    send(servers[1], "PUT", "config", {"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]})
+    # The gateways of the secondary datacenter need the key too.
+    assert send(servers[1], "GET", "config/api-gateway/edge")["Status"]["Conditions"][0]["Reason"] == "Accepted"
     keys = [key, *(Service(agent).leaf["PrivateKeyPEM"] for agent in servers)]
     paths = (
         CONFIGURATION,
@@ -197,6 +201,8 @@ def test_private_keys_are_in_no_response_log_line_or_error(servers: tuple[Agent,
         "agent/self",
         "agent/metrics",
         "config/inline-certificate",
+        "config/api-gateway",
+        "config/bound-api-gateway",
     )
     replies += [send(agent, "GET", path) for agent in servers for path in paths]
     replies += [agent.http("GET", "/v1/connect/ca/roots?pem=true") for agent in servers]

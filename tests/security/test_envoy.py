@@ -26,8 +26,8 @@ from discovery.features.mesh.entries import rules
 from discovery.features.mesh.envoy import routes
 check = rules.check_entry
 rules.check_entry = lambda kind, entry: entry.get("Meta") or check(kind, entry)
-build = routes._build_match
-routes._build_match = lambda http: {} if http.path_prefix == "/rejected" else build(http)
+build = routes.build_match
+routes.build_match = lambda http: {} if http.path_prefix == "/rejected" else build(http)
 runpy.run_module("discovery", run_name="__main__")
 """
 LEAK = "%ENVIRONMENT(OTHER_SECRET)%"

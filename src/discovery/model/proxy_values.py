@@ -60,6 +60,9 @@ def check_entry(kind: str, entry: _Fields) -> None:
     elif kind == "mesh":
         for parameters in (entry.get("TLS") or {}).values():
             check_cipher_suites(parameters)
+    elif kind == "api-gateway":
+        for owner in (entry, *entry["Listeners"]):
+            check_cipher_suites(owner.get("TLS") or {})
     elif kind == "ingress-gateway":
         listeners = entry.get("Listeners") or ()
         for owner in (entry, *listeners):

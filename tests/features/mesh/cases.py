@@ -34,6 +34,7 @@ ACCESS_CASES: Final = (
     ),
     Case(mesh.CONFIG_ENTRY_RESOLVE, mesh.ServiceConfigRequest(name="web"), ("service:read:web",)),
     Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
+    Case(mesh.INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name="edge"), ("service:write:edge", "operator:read")),
     Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
     Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),

@@ -443,6 +443,7 @@ CONFIG_ENTRY_VALIDATE: Final = Method("ConfigEntry.Validate", ConfigEntryRequest
 CONFIG_ENTRY_RESOLVE: Final = Method("ConfigEntry.ResolveServiceConfig", ServiceConfigRequest, ServiceConfig)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
+INTERNAL_API_GATEWAY: Final = Method("Internal.APIGateway", ConfigEntryQuery, IndexedConfigEntries)
 INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)
 INTERNAL_VIRTUAL_IPS: Final = Method("Internal.VirtualIPs", DCSpecificRequest, IndexedVirtualIps)
 INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
@@ -464,6 +465,7 @@ VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
 PROXY_READS: Final = Capability(
     "proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES, INTERNAL_TOPOLOGY), disposable=True
 )
+API_GATEWAYS: Final = Capability("apigw", methods=(INTERNAL_API_GATEWAY,), disposable=True)
 ENTRY_EDITING: Final = Capability("edit", methods=(CONFIG_ENTRY_NAMES, CONFIG_ENTRY_VALIDATE), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",

@@ -27,8 +27,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
         mesh.add_service("web", Upstreams=[mesh.upstream("db", 1234), mesh.upstream("api", 1235)])
-        mesh.add_service("db", Mode="transparent")
-        mesh.api("PUT", "agent/service/register", {"Name": "exit", "Kind": "terminating-gateway", "Port": 8443})
+        mesh.add_service("db", Config={"envoy_local_cluster_json": "{}"})
         yield mesh
         assert "Traceback" not in mesh.agent.log()
 
@@ -84,7 +83,6 @@ def test_idle_stream_ends_when_its_token_loses_write_access(mesh: Mesh) -> None:
     [
         ("", "node.id is empty"),
         ("web", "not a proxy"),
-        ("exit", "not supported"),
         pytest.param("x" * 2**22, "RESOURCE_EXHAUSTED", id="large"),
     ],
 )
@@ -107,11 +105,11 @@ def test_stream_waits_for_a_registration_with_many_upstreams(mesh: Mesh) -> None
 @pytest.mark.parametrize(
     ("flags", "error"),
     [
-        ("-gateway=mesh -register", "mesh-gateway is not supported"),
-        ("-mesh-gateway", "mesh-gateway is not supported"),
-        ("-gateway=terminating", "terminating-gateway is not supported"),
-        ("-proxy-id=exit", "terminating-gateway is not supported"),
-        ("-sidecar-for=db", "transparent proxy is not supported"),
+        ("-gateway=other", "Gateway must be one of"),
+        ("-gateway=mesh -register -expose-servers", "servers federate directly"),
+        ("-mesh-gateway", "0 matching services of the kind mesh-gateway"),
+        ("-gateway=terminating -register -address=host.example:1", "not an IP address"),
+        ("-sidecar-for=db", "envoy_local_cluster_json is not supported"),
         ("-gateway=ingress", "Pass -register"),
         ("-sidecar-for=web -admin-bind=a", "expected host:port"),
         ("-sidecar-for=web -bootstrap=false -envoy-binary=missing", "Install Envoy"),

@@ -62,6 +62,15 @@ def service_uri_suffix(service: str) -> str:
     return f"/svc/{_escape(service)}"
 
 
+def service_host(domain: str, datacenter: str, service: str, subset: str = "") -> str:
+    """Return the server name (SNI) with which proxies call a service, and by which gateways route."""
+    return ".".join(filter(None, (subset, service, _NAMESPACE, datacenter_host(domain, datacenter))))
+
+
+def datacenter_host(domain: str, datacenter: str) -> str:
+    return f"{datacenter}.internal.{domain}"
+
+
 def agent_uri(domain: str, datacenter: str, node: str) -> str:
     return f"{_SCHEME}://{domain}/agent/client/dc/{_escape(datacenter)}/id/{_escape(node)}"
 

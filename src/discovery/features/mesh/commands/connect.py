@@ -18,7 +18,7 @@ CONNECT: Final = Group(
         "grpc-bootstrap": LazyCommand(
             "connect_grpc:GRPC_BOOTSTRAP", "Prints the file with which gRPC clients resolve xds:///SERVICE at the agent", _PACKAGE
         ),
-        "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or an ingress gateway", _PACKAGE),
+        "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or a gateway", _PACKAGE),
     },
     examples=(
         "connect proxy -sidecar-for web",

@@ -1,8 +1,9 @@
-"""`connect envoy`: Envoy as a sidecar or an ingress gateway."""
+"""`connect envoy`: Envoy as a sidecar or a gateway."""
 
 import json
 import os
 import shutil
+import socket
 import ssl
 import sys
 import tempfile
@@ -22,15 +23,15 @@ from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailabl
 from discovery.config.interfaces import list_interfaces
 from discovery.config.templates import expand_addresses
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
-from discovery.features.mesh.envoy.clusters import is_ip_address
-from discovery.features.mesh.envoy.inputs import INGRESS
+from discovery.features.mesh.envoy.inputs import INGRESS, MESH_GATEWAY
 from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusals
 from discovery.features.mesh.envoy.tls import build_tls_socket
-from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json
+from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json, is_ip_address
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import NodeService, Proxy
+from discovery.model.service_rules import GATEWAYS
 
 from .sidecars import find_sidecar_id
 
@@ -56,12 +57,15 @@ def _run(args: Arguments) -> None:
     print(bootstrap)
 
 
-def _validate_flags(args: Arguments) -> None:
+def _get_gateway_kind(args: Arguments) -> str:
     gateway = "mesh" if args.flag("mesh-gateway") else args.text("gateway")
-    if gateway not in ("", "api", "ingress", "mesh", "terminating"):
+    return gateway and f"{gateway}-gateway"
+
+
+def _validate_flags(args: Arguments) -> None:
+    gateway = _get_gateway_kind(args)
+    if gateway not in ("", *GATEWAYS):
         raise CommandError("Gateway must be one of: api, terminating, mesh, or ingress")
-    if gateway and (refusal := find_kind_refusal(f"{gateway}-gateway")):
-        raise CommandError(f"Cannot run Envoy: {refusal}")
     if args.flag("register") and not gateway:
         raise CommandError("Auto-Registration can only be used for gateways")
     if gateway and args.text("sidecar-for"):
@@ -111,47 +115,65 @@ def _find_proxy_id(args: Arguments, client: Client) -> str:
         proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")
     if args.flag("register"):
         return _register_gateway(args, client, proxy_id)
-    if args.text("gateway"):
-        return proxy_id or _find_gateway_id(client, args.text("service"))
+    if kind := _get_gateway_kind(args):
+        return proxy_id or _find_gateway_id(client, kind, args.text("service"))
     if not (proxy_id or service_id):
         raise CommandError("No proxy ID specified. One of -proxy-id, -sidecar-for, or -gateway is required")
     return proxy_id or find_sidecar_id(client, service_id)
 
 
-def _find_gateway_id(client: Client, name: str) -> str:
+def _find_gateway_id(client: Client, kind: str, name: str) -> str:
     services = client.get("/v1/agent/services").json().values()
-    found = [service["ID"] for service in services if service.get("Kind") == INGRESS and name in ("", service["Service"])]
+    found = [service["ID"] for service in services if service.get("Kind") == kind and name in ("", service["Service"])]
     if len(found) != 1:
-        raise CommandError(f"The agent has {len(found)} matching ingress gateways, expected one. Pass -register or -proxy-id.")
+        raise CommandError(
+            f"The agent has {len(found)} matching services of the kind {kind}, expected one. Pass -register or -proxy-id."
+        )
     return str(found[0])
 
 
 def _register_gateway(args: Arguments, client: Client, proxy_id: str) -> str:
-    """Register an ingress gateway, and return its ID."""
-    name = args.text("service") or INGRESS
+    """Register a gateway, and return its ID."""
+    kind = _get_gateway_kind(args)
+    name = args.text("service") or kind
     host, port = _resolve_gateway_address(args.text("address"))
-    check = {"Name": "Ingress Gateway Listening", "TCP": join_host_port(host or LOOPBACK, port), "Interval": "10s"}
+    check = {"Name": f"{kind} listening", "TCP": join_host_port(host or LOOPBACK, port), "Interval": "10s"}
     check["DeregisterCriticalServiceAfter"] = args.text("deregister-after-critical")
-    service: Json = {"Kind": INGRESS, "ID": proxy_id or name, "Name": name, "Address": host, "Port": port, "Check": check}
+    service: Json = {"Kind": kind, "ID": proxy_id or name, "Name": name, "Address": host, "Port": port, "Check": check}
+    service["TaggedAddresses"] = {"lan": {"Address": host, "Port": port}} if host else {}
+    config: Json = {}
     if args.text("wan-address"):
-        service["TaggedAddresses"] = {"wan": _to_service_address(args.text("wan-address"))}
-    if binds := {label: _to_service_address(text) for label, text in args.pairs("bind-address").items()}:
-        service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_addresses": binds}}
+        wan_host, wan_port = _resolve_gateway_address(args.text("wan-address"), allows_name=True)
+        service["TaggedAddresses"]["wan"] = {"Address": wan_host, "Port": wan_port}
+        # Behind a load balancer or NAT, the WAN address belongs to another machine.
+        if kind == MESH_GATEWAY and host and _is_own_address(wan_host):
+            config = {"envoy_gateway_bind_tagged_addresses": True}
+    if binds := {label: _resolve_gateway_address(text) for label, text in args.pairs("bind-address").items()}:
+        addresses = {label: {"Address": each or ALL_ADDRESSES, "Port": port} for label, (each, port) in binds.items()}
+        config = {"envoy_gateway_bind_addresses": addresses}
+    if config:
+        service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **config}}
     client.put("/v1/agent/service/register", service)
     print(f"Registered service: {name}", file=sys.stderr)
     return proxy_id or name
 
 
-def _resolve_gateway_address(text: str) -> tuple[str, int]:
+def _resolve_gateway_address(text: str, *, allows_name: bool = False) -> tuple[str, int]:
     host, port = split_address(expand_addresses(text, list_interfaces), "")
-    if host and not is_ip_address(host):
+    if host and not allows_name and not is_ip_address(host):
         raise ValueError(f"the address {text!r} is not an IP address with a port")
     return "" if host == ALL_ADDRESSES else host, port
 
 
-def _to_service_address(text: str) -> Json:
-    host, port = _resolve_gateway_address(text)
-    return {"Address": host or ALL_ADDRESSES, "Port": port}
+def _is_own_address(host: str) -> bool:
+    if not is_ip_address(host):
+        return False
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.bind((host, 0))
+    except OSError:
+        return False
+    return True
 
 
 def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
@@ -286,12 +308,11 @@ _FLAGS_WITHOUT_EFFECT: Final = (
     Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: the version of Envoy is not checked."),
     Flag("omit-deprecated-tags", FlagType.BOOL, "No effect: metrics never have Consul's deprecated tags."),
     Flag("enable-config-gen-logging", FlagType.BOOL, "No effect: -bootstrap prints the configuration."),
-    Flag("expose-servers", FlagType.BOOL, "No effect: it applies to mesh gateways."),
 )
 
 ENVOY: Final = Action(
     "connect envoy [options] [-- ENVOY_OPTIONS]",
-    "Runs Envoy as a sidecar or an ingress gateway",
+    "Runs Envoy as a sidecar or a gateway",
     _run,
     (
         *AGENT_FLAGS,
@@ -299,6 +320,7 @@ ENVOY: Final = Action(
         *unavailable_flags("metrics are served without TLS", "prometheus-ca-file", "prometheus-ca-path", "prometheus-cert-file",
                            "prometheus-key-file"),
         *unavailable_flags("only Envoy's own metrics are served", "prometheus-backend-port"),
+        *unavailable_flags("servers federate directly, not through gateways", "expose-servers", type=FlagType.BOOL),
         *unavailable_flags("a proxy must be registered with the local agent", "node-name"),
         Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
              excludes=("proxy-id",)),
@@ -315,13 +337,14 @@ ENVOY: Final = Action(
         Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,
              needs=("envoy-ready-bind-port",)),
         Flag("envoy-ready-bind-port", FlagType.UINT, "Port at which Envoy serves /ready."),
-        Flag("gateway", help="Kind of gateway to run. Only `ingress` is supported."),
-        Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh, which is not supported."),
+        Flag("gateway", help="Kind of gateway to run: `api`, `terminating`, `mesh` or `ingress`."),
+        Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh."),
         Flag("register", FlagType.BOOL, "Whether to register the gateway first."),
-        Flag("service", help="Name of the gateway and of its config entry. Default for -register: ingress-gateway.",
+        Flag("service", help="Name of the gateway and of its config entry. Default for -register: its kind, such as api-gateway.",
              needs=("gateway", "mesh-gateway")),
-        Flag("address", help="IP address of the gateway, and the port for its health check.", default=":8443"),
-        Flag("wan-address", help="IP address and port of the gateway for other datacenters."),
+        Flag("address", help="IP address and port of the gateway. An API or ingress gateway needs the port only for its check.",
+             default=":8443"),
+        Flag("wan-address", help="Address and port of the gateway for other datacenters."),
         Flag("bind-address", FlagType.PAIRS, "Address of the listeners instead of -address, as `name=ip:port`. May be repeated."),
         Flag("deregister-after-critical", help="Time after which a failed gateway is deregistered.", default="6h"),
     ),

@@ -18,6 +18,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.features.mesh.envoy.bootstrap import split_address
 from discovery.features.mesh.envoy.clusters import is_ip_address
 from discovery.features.mesh.envoy.inputs import SIDECAR
+from discovery.features.mesh.envoy.transparent import DEFAULT_OUTBOUND_PORT
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService, Proxy, TransparentProxy
@@ -25,7 +26,6 @@ from discovery.model.records import NodeService, Proxy, TransparentProxy
 from .connect_envoy import read_merged_proxy
 from .redirect_rules import Ports, Redirection, build_script
 
-_OUTBOUND_PORT: Final = 15001
 _DNS_PORT: Final = 53
 _MAX_USER: Final = 2**32 - 2
 
@@ -66,7 +66,7 @@ def _parse_flags(args: Arguments) -> Redirection:
     dns = next(iter(addresses), IPv4Address(LOOPBACK)), next(iter(ports), _DNS_PORT)
     return Redirection(
         inbound_port=next(iter(parse("proxy-inbound-port", _parse_port)), 0),
-        outbound_port=next(iter(parse("proxy-outbound-port", _parse_port)), _OUTBOUND_PORT),
+        outbound_port=next(iter(parse("proxy-outbound-port", _parse_port)), DEFAULT_OUTBOUND_PORT),
         users=parse("proxy-uid", _parse_user) + parse("exclude-uid", _parse_user),
         inbound_exclusions=parse("exclude-inbound-port", _parse_ports),
         outbound_exclusions=parse("exclude-outbound-port", _parse_ports),
@@ -133,7 +133,9 @@ def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy)
                 listeners.append(port)
     return settings._replace(
         inbound_port=_parse_port(get_number(proxy.config, "bind_port") or service.port),
-        outbound_port=_parse_port((proxy.transparent_proxy or TransparentProxy()).outbound_listener_port or _OUTBOUND_PORT),
+        outbound_port=_parse_port(
+            (proxy.transparent_proxy or TransparentProxy()).outbound_listener_port or DEFAULT_OUTBOUND_PORT
+        ),
         inbound_exclusions=[*settings.inbound_exclusions, *((port, port) for port in map(_parse_port, listeners))],
     )
 
@@ -164,7 +166,7 @@ REDIRECT_TRAFFIC: Final = Action(
         Flag("node-name", help="Node in the catalog that has -proxy-id. Default: the services of the agent.",
              needs=("proxy-id",)),
         Flag("proxy-inbound-port", FlagType.UINT, "Port of the sidecar for incoming connections."),
-        Flag("proxy-outbound-port", FlagType.UINT, f"Port of the sidecar for outgoing connections. Default: {_OUTBOUND_PORT}."),
+        Flag("proxy-outbound-port", FlagType.UINT, f"Outgoing port of the sidecar. Default: {DEFAULT_OUTBOUND_PORT}."),
         Flag("consul-dns-ip", help="IPv4 address that receives all DNS queries. Default with -consul-dns-port: 127.0.0.1."),
         Flag("consul-dns-port", FlagType.UINT, "Port that receives all DNS queries. Default with -consul-dns-ip: 53."),
         Flag("netns", help="Path of the network namespace, such as /run/netns/web. Default: that of this command.",

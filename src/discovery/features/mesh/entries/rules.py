@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.features.mesh.envoy.api_gateway import convert_route
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
@@ -52,6 +53,8 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
     normalized: dict[str, Any] = msgspec.to_builtins(entry, enc_hook=str)
     try:
         check_entry(kind, normalized)
+        if kind == "http-route":
+            check_entry("service-router", {"Routes": list(convert_route(normalized))})
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
     return entry.name, normalized

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from discovery.model.duration import Duration
 
 from .clusters import build_static_cluster
-from .listeners import build_http_manager, build_listener
+from .listeners import build_chain, build_http_manager, build_listener
 from .matchers import match_methods
 from .routes import build_route_table
 from .values import ALL_ADDRESSES, FROM_AGENT, LOOPBACK, Json, build_address, build_extension, format_duration, omit_unset, pack
@@ -122,7 +122,7 @@ def _build_admin_listeners(inputs: Bootstrap) -> Iterator[Json]:
                 "route": {"cluster": _ADMIN_CLUSTER, "prefix_rewrite": admin_path},
             }
             manager = build_http_manager(name, build_route_table(name, [route]), normalize_path=True)
-            yield from build_listener(name, parse_address(str(address), ALL_ADDRESSES), [manager]).values()
+            yield from build_listener(name, parse_address(str(address), ALL_ADDRESSES), [build_chain([manager])]).values()
 
 
 def _build_stats_sinks(inputs: Bootstrap) -> Iterator[Json]:

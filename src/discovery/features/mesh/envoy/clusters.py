@@ -1,4 +1,4 @@
-"""Clusters and their endpoints: one for each resolver of a discovery chain, and static ones."""
+"""Clusters and their endpoints: one for each target of a discovery chain, and static ones."""
 
 from hashlib import sha256
 from ipaddress import ip_address
@@ -10,23 +10,26 @@ from discovery.model.duration import Duration
 from discovery.model.proxy_values import HOST_NAME, check_load_balancer
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
 
-from .inputs import Destination, Endpoint, Inputs, Resources
+from .inputs import MESH_GATEWAY, SIDECAR, TERMINATING, Destination, Endpoint, Inputs, Resources
 from .tls import build_outbound_tls
-from .values import FROM_AGENT, HTTP2_PROTOCOLS, Json, build_address, format_duration, get_number, get_setting, omit_unset, pack
+from .values import (
+    FROM_AGENT,
+    HTTP2_PROTOCOLS,
+    Json,
+    build_address,
+    build_extension,
+    format_duration,
+    get_number,
+    get_setting,
+    is_ip_address,
+    omit_unset,
+    pack,
+)
 
 _HTTP_OPTIONS: Final = "extensions.upstreams.http.v3.HttpProtocolOptions"
 _OVERPROVISIONING_PERCENT: Final = 1_000_000
 """So high that Envoy uses a failover target only if no instance of the earlier targets is healthy."""
 _MAX_WEIGHT: Final = 65535
-
-
-def is_ip_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    # A zone names an interface of the other machine.
-    return "%" not in host
 
 
 def build_static_cluster(name: str, address: Json, protocol: str = "", timeout_ms: int | None = None) -> Json:
@@ -43,14 +46,17 @@ def build_static_cluster(name: str, address: Json, protocol: str = "", timeout_m
 
 def get_cluster_name(chain: Chain, node: ChainNode) -> str:
     """Return the name of a resolver's cluster. Chains with overrides have clusters of their own."""
-    assert node.resolver is not None
-    target = chain.targets[node.resolver.target]
+    primary, *others = list_targets(chain, node)
+    return ("failover~" if others else "") + _name_target(chain.customization_hash, primary)
+
+
+def _name_target(prefix: str, target: ChainTarget) -> str:
     name = target.name or target.id
     parts = (target.service, target.service_subset, target.datacenter, target.peer)
     if "." in "".join(parts) or not HOST_NAME.fullmatch(name):
         # Otherwise the subset `a` of the service `b` would replace the cluster of the service `a.b`.
         name = f"{quote(name)[:255]}~{sha256(repr(parts).encode()).hexdigest()[:32]}"
-    return (f"{chain.customization_hash}~" if chain.customization_hash else "") + name
+    return f"{prefix}~{name}" if prefix else name
 
 
 def list_targets(chain: Chain, node: ChainNode) -> list[ChainTarget]:
@@ -61,28 +67,78 @@ def list_targets(chain: Chain, node: ChainNode) -> list[ChainTarget]:
 
 
 def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
-    """Return the clusters and endpoints of a chain. `config` is that of the upstream. Raises `ValueError`."""
+    """Return the clusters and endpoints of a chain. `config` is that of the upstream. Raises `ValueError`.
+
+    Each target has a cluster, because gateways route by its server name. For failover, an aggregate cluster lists them.
+    """
     chain, resources = destination.chain, Resources()
     for node in chain.nodes.values():
         if (resolver := node.resolver) is None:
             continue
-        name = get_cluster_name(chain, node)
         targets = list_targets(chain, node)
-        resources.clusters[name] = {
-            "name": name,
-            "type": "EDS",
-            "eds_cluster_config": {"eds_config": FROM_AGENT},
-            "connect_timeout": format_duration(resolver.connect_timeout),
-            # By default, Envoy uses unhealthy instances too if they are the majority.
-            "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
-            "circuit_breakers": _build_circuit_breakers(get_setting(config, "limits")),
-            "outlier_detection": _build_outlier_detection(get_setting(config, "passive_health_check")),
-            "transport_socket": build_outbound_tls(inputs, targets[0].sni, targets),
-            **_build_load_balancer(node.load_balancer or {}),
-            **_build_protocol_options(chain.protocol),
-        }
-        if destination.endpoints[resolver.target] is not None:
-            _add_endpoints(resources, name, [destination.endpoints[target.id] or [] for target in targets])
+        names = [_name_target(chain.customization_hash, targets[0])]
+        # Failover targets have the settings of this resolver, and not those of their own.
+        names += [_name_target(sha256(names[0].encode()).hexdigest()[:16], target) for target in targets[1:]]
+        for name, target in zip(names, targets, strict=True):
+            endpoints = destination.endpoints[target.id]
+            resources.add(
+                build_cluster(
+                    name,
+                    endpoints if name == names[0] else endpoints or [],
+                    timeout=resolver.connect_timeout,
+                    tls=build_outbound_tls(inputs, target),
+                    protocol=chain.protocol,
+                    balancer=node.load_balancer,
+                    config=config,
+                )
+            )
+        if len(names) > 1:
+            name = get_cluster_name(chain, node)
+            aggregate = build_extension(
+                "clusters.aggregate", "clusters.aggregate.v3.ClusterConfig", clusters=list(dict.fromkeys(names))
+            )
+            resources.clusters[name] = {"name": name, "cluster_type": aggregate, "lb_policy": "CLUSTER_PROVIDED"}
+    return resources
+
+
+def build_cluster(
+    name: str,
+    endpoints: list[Endpoint] | None,
+    *,
+    timeout: int = 0,
+    tls: Json | None = None,
+    protocol: str = "",
+    balancer: Json | None = None,
+    config: Json | None = None,
+    resolves: bool = False,
+) -> Resources:
+    """Return a cluster, and its endpoints if they are known. `timeout` is in nanoseconds. Raises `ValueError`.
+
+    Gateways may have host names as their addresses, and with `resolves` all endpoints.
+    """
+    cluster = omit_unset(
+        name=name,
+        connect_timeout=format_duration(timeout or 5 * 10**9),
+        # By default, Envoy uses unhealthy instances too if they are the majority.
+        common_lb_config={"healthy_panic_threshold": {"value": 0}},
+        circuit_breakers=_build_circuit_breakers(get_setting(config, "limits")),
+        outlier_detection=_build_outlier_detection(get_setting(config, "passive_health_check")),
+        transport_socket=tls,
+        **_build_load_balancer(balancer or {}),
+        **_build_protocol_options(protocol),
+    )
+    resources = Resources(clusters={name: cluster})
+    named = {each for each in endpoints or () if (resolves or each.is_gateway) and _has_host_name(each)}
+    [selected] = select_endpoints(resources, name, [[each for each in endpoints or () if each not in named]])
+    if named := {each for each in named if each.is_healthy}:
+        # Envoy resolves only the endpoints that are part of their cluster.
+        healthy = [*(each for each in selected if each.is_healthy), *sorted(named)]
+        cluster["type"] = "LOGICAL_DNS" if len(healthy) == 1 else "STRICT_DNS"
+        cluster |= {"dns_lookup_family": "V4_PREFERRED", "dns_refresh_rate": "10s", "load_assignment": _assign(name, healthy)}
+        return resources
+    cluster |= {"type": "EDS", "eds_cluster_config": {"eds_config": FROM_AGENT}}
+    if endpoints is not None:
+        resources.endpoints[name] = _assign(name, selected)
     return resources
 
 
@@ -139,7 +195,16 @@ def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bo
     weights = service.weights or DEFAULT_WEIGHTS
     weight = weights.warning if WARNING in statuses else weights.passing
     is_healthy = weight > 0 and CRITICAL not in statuses and not (only_passing and WARNING in statuses)
-    return Endpoint(host, port, is_healthy, min(max(1, weight), _MAX_WEIGHT))
+    virtual, transparent = (service.tagged_addresses or {}).get("virtual"), service.proxy.transparent_proxy
+    return Endpoint(
+        host,
+        port,
+        is_healthy,
+        min(max(1, weight), _MAX_WEIGHT),
+        is_gateway=service.kind in (TERMINATING, MESH_GATEWAY),
+        virtual_address=virtual.address if virtual else "",
+        is_dialed_directly=service.kind == SIDECAR and bool(transparent and transparent.dialed_directly),
+    )
 
 
 def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> list[list[Endpoint]]:
@@ -159,14 +224,13 @@ def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endp
     return selected
 
 
-def _add_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> None:
-    """Add the endpoints of a cluster. Each failover target has the next priority."""
-    groups = [
-        {"priority": priority, "lb_endpoints": list(map(build_endpoint, endpoints))}
-        for priority, endpoints in enumerate(select_endpoints(resources, cluster, targets))
-    ]
+def _has_host_name(endpoint: Endpoint) -> bool:
+    return not is_ip_address(endpoint.host) and bool(HOST_NAME.fullmatch(endpoint.host)) and 0 < endpoint.port < 2**16
+
+
+def _assign(cluster: str, endpoints: list[Endpoint]) -> Json:
     policy = {"overprovisioning_factor": _OVERPROVISIONING_PERCENT}
-    resources.endpoints[cluster] = {"cluster_name": cluster, "endpoints": groups, "policy": policy}
+    return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": list(map(build_endpoint, endpoints))}], "policy": policy}
 
 
 def build_endpoint(endpoint: Endpoint) -> Json:

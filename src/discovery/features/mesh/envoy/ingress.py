@@ -6,11 +6,11 @@ from discovery.model.config_entries import WILDCARD
 from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_clusters, get_cluster_name
-from .inputs import IngressInputs, Inputs, Resources
-from .listeners import build_http_manager, build_listener, build_tcp_proxy
+from .inputs import IngressInputs, Resources
+from .listeners import build_chain, build_http_manager, build_listener, build_tcp_proxy, list_gateway_addresses
 from .routes import build_header_changes, build_routes
 from .tls import build_gateway_tls, build_secrets
-from .values import ALL_ADDRESSES, HTTP_PROTOCOLS, Json, build_address, get_setting
+from .values import HTTP_PROTOCOLS, Json, get_setting
 
 
 def list_services(entry: Json) -> list[Json]:
@@ -66,19 +66,9 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
         proxy = build_tcp_proxy(f"ingress_upstream_{port}", get_cluster_name(chain, chain.nodes[chain.start_node]))
     else:
         return resources
-    for host in _list_bind_addresses(inputs.common):
-        resources.listeners |= build_listener("ingress", build_address(host, port), [proxy], tls, traffic_direction="OUTBOUND")
+    for address in list_gateway_addresses(inputs.common, port):
+        resources.listeners |= build_listener("ingress", address, [build_chain([proxy], tls)], traffic_direction="OUTBOUND")
     return resources
-
-
-def _list_bind_addresses(inputs: Inputs) -> set[str]:
-    config = inputs.proxy.config
-    hosts = set() if get_setting(config, "envoy_gateway_no_default_bind") else {inputs.service.address or ALL_ADDRESSES}
-    named = get_setting(config, "envoy_gateway_bind_addresses")
-    for block in named if isinstance(named, list) else [named]:
-        if isinstance(block, dict):
-            hosts |= {str(get_setting(address, "address")) for address in block.values()}
-    return hosts
 
 
 def _merge_tls(entry: Json, listener: Json) -> Json:

@@ -12,13 +12,21 @@ from .values import Json
 
 SIDECAR: Final = "connect-proxy"
 INGRESS: Final = "ingress-gateway"
+TERMINATING: Final = "terminating-gateway"
+API_GATEWAY: Final = "api-gateway"
+MESH_GATEWAY: Final = "mesh-gateway"
 
 
 class Endpoint(NamedTuple):
+    """Instance of a service, proxy or gateway. A transparent proxy also recognizes its service by `virtual_address`."""
+
     host: str
     port: int
     is_healthy: bool
     weight: int
+    is_gateway: bool = False
+    virtual_address: str = ""
+    is_dialed_directly: bool = False
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -42,22 +50,66 @@ class Inputs(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     service: NodeService
+    datacenter: str
     proxy: Proxy
     roots: CaRoots
-    leaf: IssuedCertificate
+    leaf: IssuedCertificate | None
     mesh: Json
     refusals: list[str]
 
 
-class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):
-    common: Inputs
+class Inbound(NamedTuple):
+    """What decides about the connections to a service. `config` is its `Proxy.Config`."""
+
+    config: Json | None
     intentions: Intentions
     allows_by_default: bool
+
+
+class TransparentUpstream(NamedTuple):
+    """Service that a transparent proxy may call. `addresses` are its virtual IPs, and `external` its `Destination`."""
+
+    upstream: Upstream
+    destination: Destination
+    addresses: list[str]
+    external: Json | None
+
+
+class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """`transparent` is None if the proxy is not transparent, or if its upstreams are not known yet."""
+
+    common: Inputs
+    inbound: Inbound
     upstreams: list[tuple[Upstream, Destination]]
+    transparent: list[TransparentUpstream] | None = None
+
+
+class LinkedService(NamedTuple):
+    """Service of a terminating gateway. `link` is its part of the gateway's entry, and `endpoints` are by server name."""
+
+    name: str
+    link: Json
+    leaf: IssuedCertificate
+    inbound: Inbound
+    resolver: Json
+    endpoints: dict[str, list[Endpoint]]
+    is_destination: bool
+
+
+class TerminatingInputs(msgspec.Struct, frozen=True, kw_only=True):
+    common: Inputs
+    services: list[LinkedService]
+
+
+class MeshGatewayInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """`endpoints` are by server name, which for another datacenter begins with a wildcard. None: they are not known."""
+
+    common: Inputs
+    endpoints: dict[str, list[Endpoint] | None]
 
 
 class IngressInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """`entry` is the `ingress-gateway` entry, and `destinations` has its services by name."""
+    """`entry` is that of an ingress or API gateway, and `destinations` has its services by name."""
 
     common: Inputs
     entry: Json

@@ -3,17 +3,41 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
-from .values import FROM_AGENT, Json, build_extension, omit_unset
+from .inputs import Inputs
+from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extension, get_number, get_setting, omit_unset
 
+TLS_INSPECTOR: Final = build_extension("filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")
+"""Listener filter that reads the server name (SNI), by which a listener selects a filter chain."""
 _ROUTER: Final = build_extension("filters.http.router", "filters.http.router.v3.Router")
 
 
-def build_listener(prefix: str, address: Json, filters: list[Json], tls: Json | None = None, **fields: Any) -> dict[str, Json]:
+def build_listener(prefix: str, address: Json, chains: list[Json], **fields: Any) -> dict[str, Json]:
     """Return a listener by its name. The name contains the address, because Envoy cannot move a listener."""
     location = address["pipe"]["path"] if "pipe" in address else "{address}:{port_value}".format(**address["socket_address"])
     name = f"{prefix}:{location}"
-    chain = omit_unset(filters=filters, transport_socket=tls)
-    return {name: omit_unset(name=name, address=address, filter_chains=[chain], **fields)}
+    return {name: omit_unset(name=name, address=address, filter_chains=chains or [build_chain([])], **fields)}
+
+
+def build_chain(filters: list[Json], tls: Json | None = None, server_name: str = "") -> Json:
+    """Return a filter chain. Without filters, it closes its connections."""
+    match = {"server_names": [server_name.lower()]} if server_name else None
+    return omit_unset(filters=filters, transport_socket=tls, filter_chain_match=match)
+
+
+def list_gateway_addresses(inputs: Inputs, port: int = 0) -> list[Json]:
+    """Return the addresses on which a gateway listens. `port` replaces those of its registration."""
+    service, config = inputs.service, inputs.proxy.config
+    pairs: list[tuple[object, int | None]] = (
+        [] if get_setting(config, "envoy_gateway_no_default_bind") else [(service.address, service.port)]
+    )
+    if get_setting(config, "envoy_gateway_bind_tagged_addresses"):
+        pairs += [(tagged.address, tagged.port) for tagged in (service.tagged_addresses or {}).values()]
+    named = get_setting(config, "envoy_gateway_bind_addresses")
+    for block in named if isinstance(named, list) else [named]:
+        if isinstance(block, dict):
+            pairs += [(get_setting(each, "address"), get_number(each, "port")) for each in block.values()]
+    unique = {(str(host or ALL_ADDRESSES), port or own or service.port) for host, own in pairs}
+    return [build_address(*pair) for pair in sorted(unique)]
 
 
 def build_tcp_proxy(stat_prefix: str, cluster: str, **fields: Any) -> Json:
@@ -35,6 +59,17 @@ def build_http_manager(stat_prefix: str, routes: str | Json, filters: Sequence[J
         # Envoy then continues the traces of applications, but starts none.
         tracing={"random_sampling": {}},
         **fields,
+    )
+
+
+def build_normalization(mesh: Json) -> Json:
+    """Return the fields of an HTTP manager that decides by the path. Without them, `/public/../admin` would not be `/admin`."""
+    settings = get_setting((mesh.get("HTTP") or {}).get("Incoming"), "request_normalization") or {}
+    return omit_unset(
+        normalize_path=not settings.get("InsecureDisablePathNormalization"),
+        merge_slashes=settings.get("MergeSlashes"),
+        path_with_escaped_slashes_action=settings.get("PathWithEscapedSlashesAction"),
+        common_http_protocol_options=omit_unset(headers_with_underscores_action=settings.get("HeadersWithUnderscoresAction")),
     )
 
 

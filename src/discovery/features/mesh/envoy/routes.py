@@ -9,8 +9,10 @@ from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
 from discovery.model.proxy_values import check_header_changes, check_route, check_split, escape_variables
 
 from .clusters import get_cluster_name
+from .inputs import Resources
+from .listeners import build_http_manager, build_tcp_proxy
 from .matchers import match_header, match_methods, match_parameter
-from .values import Json, format_duration, omit_unset
+from .values import HTTP_PROTOCOLS, Json, format_duration, omit_unset
 
 ALL_PATHS: Final[Json] = {"prefix": "/"}
 
@@ -29,7 +31,16 @@ def build_routes(chain: Chain) -> list[Json]:
     start = chain.nodes[chain.start_node]
     if start.routes is None:
         return [{"match": ALL_PATHS, "route": _build_action(chain, start)}]
-    return [_build_route(chain, route) for route in start.routes]
+    return [build_route(chain, route) for route in start.routes]
+
+
+def build_upstream_filter(resources: Resources, chain: Chain, table: str) -> Json:
+    """Return the filter that sends the traffic of an application to a chain. For HTTP, add its routes under the name `table`."""
+    stat_prefix = f"upstream.{chain.service_name}.default.default.{chain.datacenter}"
+    if chain.protocol not in HTTP_PROTOCOLS:
+        return build_tcp_proxy(stat_prefix, get_cluster_name(chain, chain.nodes[chain.start_node]))
+    resources.routes[table] = build_route_table(table, build_routes(chain))
+    return build_http_manager(stat_prefix, table)
 
 
 def build_header_changes(owner: Json) -> Json:
@@ -47,7 +58,7 @@ def build_header_changes(owner: Json) -> Json:
     return fields
 
 
-def _build_route(chain: Chain, route: ChainRoute) -> Json:
+def build_route(chain: Chain, route: ChainRoute) -> Json:
     check_route(msgspec.to_builtins(route.definition, enc_hook=str))
     match, destination = route.definition.match, route.definition.destination or RouteDestination()
     options = omit_unset(
@@ -57,13 +68,13 @@ def _build_route(chain: Chain, route: ChainRoute) -> Json:
         retry_policy=_build_retry_policy(destination),
     )
     return {
-        "match": _build_match(match.http) if match and match.http else ALL_PATHS,
+        "match": build_match(match.http) if match and match.http else ALL_PATHS,
         "route": _build_action(chain, chain.nodes[route.next_node]) | options,
         **build_header_changes(msgspec.to_builtins(destination, enc_hook=str)),
     }
 
 
-def _build_match(http: RouteHTTP) -> Json:
+def build_match(http: RouteHTTP) -> Json:
     path: Json = {"prefix": http.path_prefix or "/"}
     if http.path_exact:
         path = {"path": http.path_exact}
@@ -111,9 +122,12 @@ def _build_action(chain: Chain, node: ChainNode) -> Json:
 
 def _build_resolver_options(node: ChainNode) -> Json:
     assert node.resolver is not None
-    policies = (node.load_balancer or {}).get("HashPolicies") or ()
-    hashes = [_build_hash_source(policy) | {"terminal": bool(policy.get("Terminal"))} for policy in policies]
-    return omit_unset(timeout=format_duration(node.resolver.request_timeout), hash_policy=hashes or None)
+    return omit_unset(timeout=format_duration(node.resolver.request_timeout), hash_policy=build_hash_policy(node.load_balancer))
+
+
+def build_hash_policy(balancer: Json | None) -> list[Json] | None:
+    policies = (balancer or {}).get("HashPolicies") or ()
+    return [_build_hash_source(policy) | {"terminal": bool(policy.get("Terminal"))} for policy in policies] or None
 
 
 def _build_hash_source(policy: Json) -> Json:

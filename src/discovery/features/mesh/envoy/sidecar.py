@@ -4,12 +4,13 @@ from typing import Final
 
 from discovery.model.records import ExposePath, Upstream
 
-from .clusters import build_clusters, build_static_cluster, get_cluster_name
-from .inputs import Destination, Inputs, Resources, SidecarInputs
-from .listeners import build_http_manager, build_listener, build_network_filter, build_tcp_proxy
+from .clusters import build_clusters, build_static_cluster
+from .inputs import Destination, Inbound, Inputs, Resources, SidecarInputs
+from .listeners import build_chain, build_http_manager, build_listener, build_network_filter, build_normalization, build_tcp_proxy
 from .rbac import DENY_ALL, build_rules
-from .routes import ALL_PATHS, build_route_table, build_routes
+from .routes import ALL_PATHS, build_route_table, build_upstream_filter
 from .tls import build_inbound_tls, build_secrets
+from .transparent import build_outbound
 from .values import (
     ALL_ADDRESSES,
     HTTP_PROTOCOLS,
@@ -32,7 +33,7 @@ _LOCAL_APP: Final = "local_app"
 def build_sidecar(inputs: SidecarInputs) -> Resources:
     """Return all resources. Raises `ValueError` for an invalid setting of the public listener."""
     common = inputs.common
-    resources = _build_inbound(inputs)
+    resources = _build_public_listener(inputs)
     resources.secrets = build_secrets(common)
     if common.refusals:
         return resources
@@ -41,44 +42,53 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
             resources.add(_build_upstream(common, upstream, destination))
         except ValueError as error:
             resources.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
+    if inputs.transparent is not None:
+        resources.add(build_outbound(common, inputs.transparent))
     for path in common.proxy.expose.paths or ():
         resources.add(_build_exposed_path(common, path))
     return resources
 
 
-def build_closed_sidecar() -> Resources:
-    """Return resources without listeners. They also refuse the requests on HTTP connections that are still open."""
-    return Resources(routes={PUBLIC_LISTENER: _build_inbound_routes(DENY_ALL, None)})
-
-
 # --- Inbound ----------------------------------------------------------------------------------------------------------
 
 
-def _build_inbound(inputs: SidecarInputs) -> Resources:
-    common, config = inputs.common, inputs.common.proxy.config
-    protocol = get_protocol(config)
-    is_http = protocol in HTTP_PROTOCOLS
+def build_inbound(common: Inputs, inbound: Inbound, name: str, cluster: str, **action: object) -> tuple[list[Json], Json]:
+    """Return the filters that apply the intentions of a service, and their route table `name`. Raises `ValueError`.
+
+    `action` has further fields of the route. After a change of the protocol to TCP, open HTTP connections still use the table.
+    """
+    config, is_http = inbound.config, get_protocol(inbound.config) in HTTP_PROTOCOLS
     rules = DENY_ALL
-    if not common.refusals and not inputs.intentions.requires_jwt:
-        rules = build_rules(inputs.intentions.matches, allows_by_default=inputs.allows_by_default, is_http=is_http)
-    filters = [_build_inbound_http(common)] if is_http else _build_inbound_tcp(rules, config)
+    if not common.refusals and not inbound.intentions.requires_jwt:
+        rules = build_rules(inbound.intentions.matches, allows_by_default=inbound.allows_by_default, is_http=is_http)
+    filters = [_build_inbound_http(common.mesh, config, name)] if is_http else _build_inbound_tcp(rules, config, name, cluster)
     if limit := get_number(config, "max_inbound_connections"):
         filters.insert(
             0, build_network_filter("connection_limit", "ConnectionLimit", stat_prefix="inbound", max_connections=limit)
         )
+    route = omit_unset(**action) | omit_unset(
+        cluster=cluster,
+        timeout=get_timeout(config, "local_request_timeout_ms"),
+        idle_timeout=get_timeout(config, "local_idle_timeout_ms"),
+    )
+    # Unlike a new listener, a new route applies to open connections.
+    rbac = {"envoy.filters.http.rbac": pack("extensions.filters.http.rbac.v3.RBACPerRoute", rbac={"rules": rules})}
+    return filters, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac}])
+
+
+def _build_public_listener(inputs: SidecarInputs) -> Resources:
+    common, config = inputs.common, inputs.common.proxy.config
+    protocol = get_protocol(config)
+    filters, routes = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
     listener = build_listener(
         PUBLIC_LISTENER,
         build_address(_get_bind_address(common), get_number(config, "bind_port") or common.service.port),
-        filters,
-        build_inbound_tls(common, protocol),
+        [build_chain(filters, build_inbound_tls(common, protocol))],
         traffic_direction="INBOUND",
         connection_balance_config=_build_balancing(config, "balance_inbound_connections"),
     )
     return Resources(
-        clusters={_LOCAL_APP: _build_local_cluster(common, protocol)},
-        listeners=listener,
-        # After a change of the protocol to TCP, open HTTP connections still use these routes.
-        routes={PUBLIC_LISTENER: _build_inbound_routes(rules, config)},
+        clusters={_LOCAL_APP: _build_local_cluster(common, protocol)}, listeners=listener, routes={PUBLIC_LISTENER: routes}
     )
 
 
@@ -98,42 +108,24 @@ def _build_local_cluster(inputs: Inputs, protocol: str) -> Json:
     return build_static_cluster(_LOCAL_APP, address, protocol, get_number(proxy.config, "local_connect_timeout_ms"))
 
 
-def _build_inbound_tcp(rules: Json, config: Json | None) -> list[Json]:
+def _build_inbound_tcp(rules: Json, config: Json | None, name: str, cluster: str) -> list[Json]:
     return [
         build_network_filter("rbac", "RBAC", stat_prefix="connect_authz", rules=rules),
-        build_tcp_proxy(PUBLIC_LISTENER, _LOCAL_APP, idle_timeout=get_timeout(config, "local_idle_timeout_ms")),
+        build_tcp_proxy(name, cluster, idle_timeout=get_timeout(config, "local_idle_timeout_ms")),
     ]
 
 
-def _build_inbound_http(inputs: Inputs) -> Json:
-    http = inputs.mesh.get("HTTP") or {}
-    normalization = get_setting(http.get("Incoming"), "request_normalization") or {}
+def _build_inbound_http(mesh: Json, config: Json | None, name: str) -> Json:
+    is_sanitized = get_setting(mesh.get("HTTP"), "sanitize_x_forwarded_client_cert")
     return build_http_manager(
-        PUBLIC_LISTENER,
-        PUBLIC_LISTENER,
+        name,
+        name,
         [build_extension("filters.http.rbac", "filters.http.rbac.v3.RBAC", rules=DENY_ALL)],
-        # Without this, `/public/../admin` would avoid a permission for `/admin`.
-        normalize_path=not normalization.get("InsecureDisablePathNormalization"),
-        merge_slashes=normalization.get("MergeSlashes"),
-        path_with_escaped_slashes_action=normalization.get("PathWithEscapedSlashesAction"),
-        common_http_protocol_options=omit_unset(
-            headers_with_underscores_action=normalization.get("HeadersWithUnderscoresAction")
-        ),
-        forward_client_cert_details="SANITIZE" if get_setting(http, "sanitize_x_forwarded_client_cert") else "APPEND_FORWARD",
+        forward_client_cert_details="SANITIZE" if is_sanitized else "APPEND_FORWARD",
         set_current_client_cert_details=dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
-        max_request_headers_kb=get_number(inputs.proxy.config, "max_request_headers_kb") or None,
+        max_request_headers_kb=get_number(config, "max_request_headers_kb") or None,
+        **build_normalization(mesh),
     )
-
-
-def _build_inbound_routes(rules: Json, config: Json | None) -> Json:
-    """Return the route to the service with the RBAC rules. Unlike a new listener, a new route applies to open connections."""
-    action = omit_unset(
-        cluster=_LOCAL_APP,
-        timeout=get_timeout(config, "local_request_timeout_ms"),
-        idle_timeout=get_timeout(config, "local_idle_timeout_ms"),
-    )
-    filters = {"envoy.filters.http.rbac": pack("extensions.filters.http.rbac.v3.RBACPerRoute", rbac={"rules": rules})}
-    return build_route_table(PUBLIC_LISTENER, [{"match": ALL_PATHS, "route": action, "typed_per_filter_config": filters}])
 
 
 def _build_exposed_path(inputs: Inputs, path: ExposePath) -> Resources:
@@ -143,7 +135,7 @@ def _build_exposed_path(inputs: Inputs, path: ExposePath) -> Resources:
     address = build_address(_get_bind_address(inputs), path.listener_port)
     return Resources(
         clusters={name: build_static_cluster(name, local, path.protocol)},
-        listeners=build_listener(name, address, [build_http_manager(name, name)], traffic_direction="INBOUND"),
+        listeners=build_listener(name, address, [build_chain([build_http_manager(name, name)])], traffic_direction="INBOUND"),
         routes={name: build_route_table(name, [{"match": {"path": path.path}, "route": {"cluster": name}}])},
     )
 
@@ -157,15 +149,13 @@ def _build_upstream(inputs: Inputs, upstream: Upstream, destination: Destination
     address = build_address(host, upstream.local_bind_port)
     if path:
         address = {"pipe": {"path": path, "mode": int(upstream.local_bind_socket_mode or "0", 8)}}
-    stat_prefix = f"upstream.{chain.service_name}.default.default.{chain.datacenter}"
-    if chain.protocol in HTTP_PROTOCOLS:
-        table = f"{upstream.destination_name}:{path or host}:{upstream.local_bind_port}"
-        resources.routes[table] = build_route_table(table, build_routes(chain))
-        proxy = build_http_manager(stat_prefix, table)
-    else:
-        proxy = build_tcp_proxy(stat_prefix, get_cluster_name(chain, chain.nodes[chain.start_node]))
+    proxy = build_upstream_filter(resources, chain, f"{upstream.destination_name}:{path or host}:{upstream.local_bind_port}")
     balancing = _build_balancing(upstream.config, "balance_outbound_connections")
     resources.listeners = build_listener(
-        upstream.destination_name, address, [proxy], traffic_direction="OUTBOUND", connection_balance_config=balancing
+        upstream.destination_name,
+        address,
+        [build_chain([proxy])],
+        traffic_direction="OUTBOUND",
+        connection_balance_config=balancing,
     )
     return resources

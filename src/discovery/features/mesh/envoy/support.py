@@ -1,9 +1,11 @@
-"""Kinds and settings of proxies that can be stored, but are not implemented for Envoy. All arguments are as in the HTTP API."""
+"""Settings of proxies that can be stored, but are not implemented for Envoy. All arguments are as in the HTTP API."""
 
 from collections.abc import Iterator
 from typing import Final
 
-from .inputs import INGRESS, SIDECAR
+from discovery.model.service_rules import GATEWAYS
+
+from .inputs import SIDECAR
 from .values import Json, get_setting
 
 _AUTHORIZING_EXTENSION: Final = "builtin/ext-authz"
@@ -11,11 +13,7 @@ _AUTHORIZING_EXTENSION: Final = "builtin/ext-authz"
 
 def find_kind_refusal(kind: str) -> str:
     """Return why Envoy cannot run a service of this kind, or an empty text if it can."""
-    if kind in (SIDECAR, INGRESS):
-        return ""
-    if not kind:
-        return "the service is not a proxy, use the ID of its sidecar"
-    return f"{kind} is not supported: its configuration is stored, but Envoy runs only as a sidecar or an ingress gateway"
+    return "" if kind == SIDECAR or kind in GATEWAYS else "the service is not a proxy, use the ID of its sidecar"
 
 
 def find_refusals(settings: Json) -> Iterator[str]:
@@ -23,8 +21,6 @@ def find_refusals(settings: Json) -> Iterator[str]:
 
     `settings` is the `Proxy` of a registration, or an entry with defaults.
     """
-    if settings.get("Mode") == "transparent":
-        yield 'the transparent proxy is not supported, set Mode to "direct" and list the upstreams'
     for extension in settings.get("EnvoyExtensions") or ():
         if extension.get("Required") or extension.get("Name") == _AUTHORIZING_EXTENSION:
             yield f"the extension {extension.get('Name')} is not supported, remove it from EnvoyExtensions"
@@ -49,6 +45,6 @@ def find_ignored_settings(proxy: Json) -> list[str]:
         "LocalServicePorts": proxy.get("LocalServicePorts"),
         'MutualTLSMode "permissive"': proxy.get("MutualTLSMode") == "permissive",
     }
-    for name in ("envoy_listener_tracing_json", "envoy_gateway_bind_tagged_addresses"):
+    for name in ("envoy_listener_tracing_json", "envoy_dns_discovery_type", "envoy_gateway_remote_tcp_enable_keepalive"):
         settings[name] = get_setting(proxy.get("Config"), name)
     return [f"{name} has no effect" for name, value in settings.items() if value]

@@ -4,56 +4,66 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from discovery.features.mesh.ca.identity import service_uri, service_uri_prefix
+from discovery.features.mesh.schema import IssuedCertificate
 from discovery.model.discovery_chain import ChainTarget
 from discovery.model.proxy_values import HOST_NAME, check_cipher_suites
 
 from .inputs import Inputs
-from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, omit_unset
+from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, is_ip_address, omit_unset
 
-_LEAF: Final = "leaf"
-_ROOTS: Final = "roots"
+LEAF: Final = "leaf"
+ROOTS: Final = "roots"
+_CLIENT_VERSIONS: Final = {"TLSMaxVersion": "TLSv1_3"}
+"""Envoy's default for clients is at most TLS 1.2, which would fail with servers that require 1.3."""
 
 
 def build_secrets(inputs: Inputs) -> dict[str, Json]:
     roots = "\n".join(sorted(root.root_cert for root in inputs.roots.roots or ()))
-    leaf = {
-        "certificate_chain": {"inline_string": inputs.leaf.cert_pem},
-        "private_key": {"inline_string": inputs.leaf.private_key_pem},
-    }
-    return {
-        _ROOTS: {"name": _ROOTS, "validation_context": {"trusted_ca": {"inline_string": roots}}},
-        _LEAF: {"name": _LEAF, "tls_certificate": leaf},
-    }
+    secrets = {ROOTS: {"name": ROOTS, "validation_context": {"trusted_ca": {"inline_string": roots}}}}
+    return secrets | build_leaf_secret(LEAF, inputs.leaf) if inputs.leaf else secrets
 
 
-def build_inbound_tls(inputs: Inputs, protocol: str) -> Json:
+def build_leaf_secret(name: str, leaf: IssuedCertificate) -> dict[str, Json]:
+    pair = {"certificate_chain": {"inline_string": leaf.cert_pem}, "private_key": {"inline_string": leaf.private_key_pem}}
+    return {name: {"name": name, "tls_certificate": pair}}
+
+
+def build_inbound_tls(inputs: Inputs, protocol: str, secret: str = LEAF) -> Json:
     """Return a transport socket that accepts only services. The same authority also signs the certificates of agents."""
-    context = _build_context(get_setting(inputs.mesh.get("TLS"), "incoming") or {}, protocol)
-    context |= _require_uri([{"prefix": service_uri_prefix(inputs.roots.trust_domain)}])
+    context = _build_context(get_setting(inputs.mesh.get("TLS"), "incoming") or {}, protocol, [secret])
+    context |= _require_uri({"prefix": service_uri_prefix(inputs.roots.trust_domain)})
     return build_tls_socket("Downstream", common_tls_context=context, require_client_certificate=True)
 
 
-def build_outbound_tls(inputs: Inputs, sni: str, targets: Iterable[ChainTarget]) -> Json:
-    """Return a transport socket that accepts only the services of `targets`."""
-    uris = {service_uri(inputs.roots.trust_domain, target.datacenter, target.service) for target in targets}
-    # Envoy's default for clients is at most TLS 1.2, which would fail with listeners that require 1.3.
-    context = _build_context({"TLSMaxVersion": "TLSv1_3", **(get_setting(inputs.mesh.get("TLS"), "outgoing") or {})})
-    context |= _require_uri({"exact": uri} for uri in sorted(uris))
-    return build_tls_socket("Upstream", common_tls_context=context, sni=sni if HOST_NAME.fullmatch(sni) else None)
+def build_outbound_tls(inputs: Inputs, target: ChainTarget) -> Json:
+    """Return a transport socket that accepts only the service of `target`."""
+    context = _build_context({**_CLIENT_VERSIONS, **(get_setting(inputs.mesh.get("TLS"), "outgoing") or {})})
+    context |= _require_uri({"exact": service_uri(inputs.roots.trust_domain, target.datacenter, target.service)})
+    return build_tls_socket("Upstream", common_tls_context=context, sni=target.sni if HOST_NAME.fullmatch(target.sni) else None)
 
 
-def build_gateway_tls(parameters: Json, protocol: str) -> Json:
+def build_gateway_tls(parameters: Json, protocol: str, secrets: Iterable[str] = (LEAF,)) -> Json:
     """Return a transport socket for clients outside the mesh, which have no certificate."""
-    return build_tls_socket("Downstream", common_tls_context=_build_context(parameters, protocol))
+    return build_tls_socket("Downstream", common_tls_context=_build_context(parameters, protocol, secrets))
+
+
+def build_external_tls(name: str, ca_file: str, cert_file: str, key_file: str) -> Json:
+    """Return a transport socket for a server outside the mesh. Without `name`, it accepts any certificate of the authority."""
+    names = [{"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}}] if name else []
+    context = _build_context(_CLIENT_VERSIONS, secrets=())
+    context["validation_context"] = {"trusted_ca": {"filename": ca_file}, "match_typed_subject_alt_names": names}
+    if cert_file:
+        context["tls_certificates"] = [{"certificate_chain": {"filename": cert_file}, "private_key": {"filename": key_file}}]
+    return build_tls_socket("Upstream", common_tls_context=context, sni=None if is_ip_address(name) else name)
 
 
 def build_tls_socket(direction: str, **fields: Any) -> Json:
     return build_extension("transport_sockets.tls", f"transport_sockets.tls.v3.{direction}TlsContext", **fields)
 
 
-def _build_context(parameters: Json, protocol: str = "") -> Json:
+def _build_context(parameters: Json, protocol: str = "", secrets: Iterable[str] = (LEAF,)) -> Json:
     context: Json = {
-        "tls_certificate_sds_secret_configs": [{"name": _LEAF, "sds_config": FROM_AGENT}],
+        "tls_certificate_sds_secret_configs": [{"name": name, "sds_config": FROM_AGENT} for name in secrets],
         "tls_params": omit_unset(
             tls_minimum_protocol_version=parameters.get("TLSMinVersion"),
             tls_maximum_protocol_version=parameters.get("TLSMaxVersion"),
@@ -77,11 +87,11 @@ def _to_openssl_name(suite: str) -> str:
     return name.replace("AES_", "AES").replace("POLY1305_SHA256", "POLY1305").replace("_", "-")
 
 
-def _require_uri(matchers: Iterable[Json]) -> Json:
-    names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
+def _require_uri(matcher: Json) -> Json:
+    names = [{"san_type": "URI", "matcher": matcher}]
     return {
         "combined_validation_context": {
             "default_validation_context": {"match_typed_subject_alt_names": names},
-            "validation_context_sds_secret_config": {"name": _ROOTS, "sds_config": FROM_AGENT},
+            "validation_context_sds_secret_config": {"name": ROOTS, "sds_config": FROM_AGENT},
         }
     }

@@ -1,6 +1,7 @@
 """Small values of Envoy's API, and typed access to the free-form `Config` of proxies and upstreams."""
 
 from collections.abc import Mapping
+from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
 Json: TypeAlias = dict[str, Any]
@@ -28,6 +29,15 @@ def build_extension(name: str, message: str, /, **fields: Any) -> Json:
 
 def omit_unset(**fields: Any) -> Json:
     return {name: value for name, value in fields.items() if value is not None}
+
+
+def is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    # A zone names an interface of the other machine.
+    return "%" not in host
 
 
 def build_address(host: str, port: int) -> Json:

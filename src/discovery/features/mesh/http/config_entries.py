@@ -122,14 +122,14 @@ def _define_shown_type(kind: str) -> type:
 )
 async def read(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
-    if kind and kind not in KINDS:
+    if kind not in ("", "bound-api-gateway", *KINDS):
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryQuery(kind=kind, name=name, **context.query_options())
     reply: IndexedConfigEntries
     reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else CONFIG_ENTRY_LIST, request)
     if not slash:
         records = [_to_record(entry) for entry in reply.entries or ()]
-        if kind:
+        if kind in KINDS:
             records = await apply_filter(context.params.get("filter"), KINDS[kind], records)
         return await context.query_reply(records, reply, cache_policy=cache_policy)
     if not reply.entries:

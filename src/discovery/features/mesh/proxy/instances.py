@@ -50,7 +50,7 @@ class Instances:
             except RequestError as error:
                 watch.record_failure(error)
                 continue
-            self._known = list(map(self._parse_instance, entries))
+            self._known = [self._parse_instance(entry, self._upstream.name) for entry in entries]
             self._loaded.set()
 
     def _read_with_failed_agent(self, path: str) -> list[Any]:
@@ -65,22 +65,27 @@ class Instances:
         if check["Status"] == "passing" or check["CheckID"] == "serfHealth":
             return True
         # An agent that returns after a failure reports its checks as critical until they have run.
-        return check.get("Type") == "tcp" and not check.get("Output") and self._parse_instance(entry) in self._known
+        return (
+            check.get("Type") == "tcp"
+            and not check.get("Output")
+            and self._parse_instance(entry, self._upstream.name) in self._known
+        )
 
     async def _execute_query(self) -> None:
         path = f"/v1/query/{self._upstream.name}/execute"
         try:
             result = (await run_in_thread(self._client.get, path, {**self._params, "connect": "true"})).json()
-            self._known = list(map(self._parse_instance, result["Nodes"] or ()))
+            self._known = [self._parse_instance(entry, result["Service"]) for entry in result["Nodes"] or ()]
         except RequestError as error:
             _log.warning("prepared query failed", upstream=self._upstream.name, error=error)
             if isinstance(error, StatusError) and error.status == 404:
                 self._known = []
 
-    def _parse_instance(self, entry: Mapping[str, Any]) -> Instance:
+    def _parse_instance(self, entry: Mapping[str, Any], requested: str) -> Instance:
         node, service = entry["Node"], entry["Service"]
+        names = {"connect-proxy": (service.get("Proxy") or {}).get("DestinationServiceName"), "terminating-gateway": requested}
         return Instance(
             Address(service.get("Address") or node["Address"], service.get("Port", 0)),
-            service["Proxy"]["DestinationServiceName"] if service.get("Kind") == "connect-proxy" else service["Service"],
+            names.get(service.get("Kind")) or service["Service"],
             node.get("Datacenter") or self._upstream.datacenter,
         )

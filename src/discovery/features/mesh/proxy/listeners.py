@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from discovery.cli.client import Client
+from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri, service_host
+from discovery.model.proxy_values import HOST_NAME
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -123,7 +125,7 @@ class UpstreamListener:
 
     async def _connect(self, client: Stream, instance: Instance) -> None:
         expected = self._certificates.build_uri(instance.service, instance.datacenter)
-        server = TlsStream(self._certificates.client_context)
+        server = TlsStream(self._certificates.client_context, server_name=_find_server_name(expected))
         async with asyncio.timeout(self._settings.connect_seconds):
             await server.connect(instance.address)
             try:
@@ -133,6 +135,15 @@ class UpstreamListener:
                 client.link(server)
             finally:
                 server.close_unless_linked()
+
+
+def _find_server_name(uri: str) -> bytes | None:
+    """Return the name by which a terminating gateway selects the service with this URI, if it is a valid host name."""
+    identity = parse_uri(uri)
+    if not isinstance(identity, ServiceIdentity):
+        return None
+    host = service_host(identity.trust_domain, identity.datacenter, identity.service)
+    return host.encode() if HOST_NAME.fullmatch(host) and not host.startswith(".") else None
 
 
 def _admit(client: Stream, open_streams: set[Stream], limit: int | None, certificates: Certificates) -> bool:

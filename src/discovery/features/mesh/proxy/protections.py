@@ -85,6 +85,8 @@ class Protections:
         rate_limits = self._entries["service-defaults", self._service].get("RateLimits")
         if refusal := next(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": rate_limits}), None):
             raise ValueError(refusal)
+        if proxy.mode == "transparent":
+            raise ValueError('the built-in proxy cannot be transparent, use `connect envoy` or set Mode to "direct"')
         self._is_closed = False
         if setting := _find_http_protection(mesh, proxy.config):
             yield f"{setting} applies to HTTP, which the built-in proxy does not read; use `connect envoy`"

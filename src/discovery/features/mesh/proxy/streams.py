@@ -137,10 +137,15 @@ class Stream(asyncio.Protocol):
 class TlsStream(Stream):
     """Encrypted connection, for the side that the protocol of `context` names."""
 
-    def __init__(self, context: ssl.SSLContext, on_connected: Callable[["TlsStream"], object] | None = None) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        on_connected: Callable[["TlsStream"], object] | None = None,
+        server_name: bytes | None = None,
+    ) -> None:
         super().__init__(on_connected)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=context.protocol == ssl.PROTOCOL_TLS_SERVER)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER, server_name)
         self._is_established = False
         self._handshake_ended = asyncio.Event()
         self._handshake_error = ""

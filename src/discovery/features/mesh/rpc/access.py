@@ -80,6 +80,19 @@ def require_stored_names(call: Call) -> None:
             call.require_stored(SERVICE, READ, stored["Name"])
 
 
+def check_api_gateway(call: Call) -> None:
+    """Require the permissions of the gateway itself, because the reply has the private keys of its listeners."""
+    call.require(SERVICE, WRITE, call.request.name)
+    call.require(MESH, READ)
+
+
+async def filter_api_gateway(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+    for entry in reply.entries:
+        if entry["Name"] != call.request.name:
+            call.require_stored(SERVICE, WRITE, entry["Name"])
+    return reply
+
+
 def _sees_listed_entry(call: Call, entry: dict[str, Any]) -> bool:
     return entry["Kind"] in PUBLIC_KINDS or call.allows(*find_read_permission(entry["Kind"], entry["Name"]))
 

@@ -1,4 +1,4 @@
-"""Services of a gateway, and the settings that Consul's client agents need for their proxies."""
+"""Reads for gateways, and the settings that Consul's client agents need for their proxies."""
 
 from functools import partial
 
@@ -6,6 +6,7 @@ import msgspec
 
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.gateway_services import (
@@ -29,6 +30,12 @@ from . import access
 
 
 def install(server: ServerContext) -> None:
+    server.add_read(
+        schema.INTERNAL_API_GATEWAY,
+        "entries",
+        lambda s, q: s.feature(MeshState).api_gateways.read_for_proxy(q.name),
+        rule=Rule(check=access.check_api_gateway, filter=access.filter_api_gateway),
+    )
     server.add_endpoint(
         schema.CONFIG_ENTRY_RESOLVE,
         partial(_resolve, server),

@@ -20,6 +20,7 @@ from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
 from discovery.state.tables import Table
 
+from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
 from .service_intentions import ServiceIntentions
@@ -37,6 +38,7 @@ class State(FeatureState):
         self._topics = core.topics
         self._entries = core.config_entries
         self._service_intentions = ServiceIntentions(core.topics, core.config_entries, self.intentions)
+        self.api_gateways = ApiGateways(core.topics, core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -64,6 +66,8 @@ class State(FeatureState):
 
     def list_entries(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return the entries of a kind as clients see them. An empty `kind` selects all stored entries."""
+        if kind in COMPUTED_KINDS:
+            return self.api_gateways.list_kind(kind)
         return self._service_intentions.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
 
     def list_all_kinds(self) -> QueryResult[list[ConfigEntry]]:
@@ -80,7 +84,8 @@ class State(FeatureState):
         return self._topics.read(found, CONFIG_ENTRIES, INTENTIONS)
 
     def read_configuration(self) -> QueryResult[MeshConfiguration]:
-        """Return all stored entries and all intentions."""
-        entries, intentions = self.list_entries(""), self.intentions.list_all()
+        """Return all stored entries and all intentions. The entries have their private keys, which gateways need everywhere."""
+        rows, intentions = self._entries.table.rows, self.intentions.list_all()
+        entries = self._topics.read([rows[key] for key in sorted(rows)], CONFIG_ENTRIES)
         both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=intentions.value)
         return QueryResult(max(entries.index, intentions.index), both, (*entries.topics, *intentions.topics))

@@ -1,85 +1,97 @@
 """Collection of the inputs of one proxy from the latest results of its queries."""
 
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Final, TypeAlias, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.features.mesh.envoy.ingress import list_certificate_names, list_services
-from discovery.features.mesh.envoy.inputs import INGRESS, Destination, Endpoint, IngressInputs, Inputs, Intentions, SidecarInputs
+from discovery.features.mesh.ca.identity import datacenter_host, service_host
+from discovery.features.mesh.envoy import api_gateway, ingress
+from discovery.features.mesh.envoy.inputs import (
+    API_GATEWAY,
+    INGRESS,
+    MESH_GATEWAY,
+    SIDECAR,
+    TERMINATING,
+    Destination,
+    Endpoint,
+    Inbound,
+    IngressInputs,
+    Inputs,
+    Intentions,
+    LinkedService,
+    MeshGatewayInputs,
+    Resources,
+    SidecarInputs,
+    TerminatingInputs,
+    TransparentUpstream,
+)
+from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
+from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.support import find_ignored_settings, find_overrides, find_refusals
-from discovery.features.mesh.envoy.values import get_number, get_protocol
-from discovery.model.central_merge import list_entry_names, merge_defaults
-from discovery.model.config_entries import WILDCARD
+from discovery.features.mesh.envoy.terminating import build_terminating
+from discovery.features.mesh.envoy.transparent import get_destination_name
+from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
+from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
+from discovery.model.config_entries import WILDCARD, ResolverSubset
 from discovery.model.discovery_chain import ChainTarget
-from discovery.model.records import NodeService, Upstream
+from discovery.model.identifiers import fold
+from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
 from discovery.tasks import Pauses
 
 from . import reads
 from .queries import Query, QuerySet
 
 T = TypeVar("T")
+Build: TypeAlias = Callable[[], Resources]
+"""Function that returns the resources of a proxy. Any thread may call it. Raises `ValueError`."""
 
 _SERVICE_DEFAULTS: Final = "service-defaults"
+_PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
+_ALL_INSTANCES: Final = ResolverSubset()
+_MANY_UPSTREAMS: Final = 1000
 
 
 def get_service_name(service: NodeService) -> str:
-    """Return the name in the certificate of a proxy."""
-    return service.service if service.kind == INGRESS else service.proxy.destination_service_name or service.service
+    """Return the name in the certificate of a proxy, for which its token needs `service:write`."""
+    return (service.kind == SIDECAR and service.proxy.destination_service_name) or service.service
 
 
 class Collector:
     """One pass over the queries of a proxy. It starts the missing ones, and never waits for their results.
 
-    Afterwards, `is_complete` states whether all upstreams were known, and `problems` has warnings for the operator.
+    Afterwards, `is_complete` states whether all services were known, and `problems` has warnings for the operator.
     """
 
-    def __init__(self, queries: QuerySet, caller: reads.Caller, authorizer: Authorizer, service: NodeService) -> None:
+    def __init__(
+        self, queries: QuerySet, caller: reads.Caller, authorizer: Authorizer, service: NodeService, *, allows_by_default: bool
+    ) -> None:
         self._watch = queries.watch
+        self._derive = queries.derive
         self._caller = caller
         self._authorizer = authorizer
         self._service = service
+        self._allows_by_default = allows_by_default
         self._name = get_service_name(service)
         self._pauses = Pauses()
         self.is_complete = True
         self.problems: list[str] = []
 
-    async def collect_sidecar(self, *, allows_by_default: bool) -> SidecarInputs | None:
-        """Return the inputs, or None while those of the public listener are unknown."""
-        query = self._watch(reads.read_intentions, self._caller, self._name)
-        intentions = Intentions([]) if query.is_refused else query.value
-        allows_by_default = allows_by_default and not query.is_refused
-        common = self._collect_common(())
-        if common is None or intentions is None:
-            return None
-        if intentions.requires_jwt or any(item.get("JWT") for match in intentions.matches for item in match.permissions or ()):
-            self.problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
-        upstreams = []
-        for upstream in common.proxy.upstreams or ():
-            await self._pauses.pause_if_due()
-            try:
-                if destination := self._collect_upstream(upstream, common.roots.trust_domain):
-                    upstreams.append((upstream, destination))
-            except ValueError as error:
-                self.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
-        return SidecarInputs(common=common, intentions=intentions, allows_by_default=allows_by_default, upstreams=upstreams)
+    async def collect(self, dns_domain: str) -> Build | None:
+        """Return the function that builds the resources, or None while an input is unknown without which none must be sent."""
+        if self._service.kind in (INGRESS, API_GATEWAY):
+            return await self._collect_ingress(dns_domain)
+        if self._service.kind == TERMINATING:
+            return await self._collect_terminating()
+        if self._service.kind == MESH_GATEWAY:
+            return await self._collect_mesh_gateway()
+        return await self._collect_sidecar()
 
-    async def collect_ingress(self, dns_domain: str) -> IngressInputs | None:
-        """Return the inputs, or None while a chain is unknown: a route table without it would interrupt its service."""
-        entry = self._watch(reads.read_entry, self._caller, INGRESS, self._name).value
-        if entry is None:
-            return None
-        common = self._collect_common(list_certificate_names(entry, self._caller.datacenter, dns_domain))
-        names = {service["Name"] for service in list_services(entry)}
-        if WILDCARD in names:
-            names |= self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
-        destinations = {}
-        for name in sorted(names - {WILDCARD}):
-            await self._pauses.pause_if_due()
-            if destination := self._collect_chain(name, reads.Overrides(), self._service.proxy.mesh_gateway.mode):
-                destinations[name] = destination
-        return IngressInputs(common=common, entry=entry, destinations=destinations) if common and self.is_complete else None
+    # --- All kinds ----------------------------------------------------------------------------------------------------
 
     def _get_value(self, query: Query[T]) -> T | None:
         """Return a value without which the proxy can work, or None if it is unknown or the token may not read it."""
@@ -88,22 +100,111 @@ class Collector:
         self.is_complete &= query.value is not None
         return query.value
 
-    def _collect_common(self, dns_names: tuple[str, ...]) -> Inputs | None:
+    def _read_entry(self, kind: str, name: str) -> Json:
+        return self._get_value(self._watch(reads.read_entry, self._caller, kind, name)) or {}
+
+    def _read_entries(self, kind: str) -> Mapping[str, Json]:
+        return self._get_value(self._watch(reads.read_entries, self._caller, kind)) or {}
+
+    def _collect_common(self, dns_names: tuple[str, ...] | None) -> Inputs | None:
+        """`dns_names` are those of the proxy's own certificate. None: it needs none."""
         roots = self._watch(reads.read_roots, self._caller).value
-        leaf = self._watch(reads.read_leaf, self._caller, self._name, dns_names).value
+        leaf = None if dns_names is None else self._watch(reads.read_leaf, self._caller, self._name, dns_names).value
         mesh = self._watch(reads.read_entry, self._caller, "mesh", "mesh").value
-        entries = {
-            (kind, name): self._get_value(self._watch(reads.read_entry, self._caller, kind, name)) or {}
-            for kind, name in list_entry_names(self._service)
-        }
-        if roots is None or leaf is None or mesh is None or not self.is_complete:
+        entries = {name: self._read_entry(*name) for name in list_entry_names(self._service)}
+        if roots is None or (leaf is None and dns_names is not None) or mesh is None or not self.is_complete:
             return None
         # The agent's own merge is optional and may lag. A proxy must not start without a protection that these entries request.
-        proxy = merge_defaults(self._service, entries)
-        settings = msgspec.to_builtins(proxy) | {"RateLimits": entries.get((_SERVICE_DEFAULTS, self._name), {}).get("RateLimits")}
-        refusals = list(find_refusals(settings))
-        self.problems += [f"all traffic is refused: {refusal}" for refusal in refusals] or find_ignored_settings(settings)
-        return Inputs(service=self._service, proxy=proxy, roots=roots, leaf=leaf, mesh=mesh, refusals=refusals)
+        proxy, refusals = _merge(self._service, entries)
+        self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(
+            msgspec.to_builtins(proxy)
+        )
+        return Inputs(
+            service=self._service,
+            datacenter=self._caller.datacenter,
+            proxy=proxy,
+            roots=roots,
+            leaf=leaf,
+            mesh=mesh,
+            refusals=refusals,
+        )
+
+    def _select_defaults(self, service: NodeService, defaults: Mapping[str, Json]) -> dict[EntryName, Json]:
+        """Return the entries that apply to a service. `defaults` has all `service-defaults`."""
+        common = self._read_entry(*_PROXY_DEFAULTS)
+        return {key: common if key == _PROXY_DEFAULTS else defaults.get(fold(key[1]), {}) for key in list_entry_names(service)}
+
+    def _to_inbound(self, config: Json | None, intentions: Intentions, *, allows_by_default: bool) -> Inbound:
+        if intentions.requires_jwt or any(item.get("JWT") for match in intentions.matches for item in match.permissions or ()):
+            self.problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
+        return Inbound(config, intentions, allows_by_default)
+
+    # --- Sidecars -----------------------------------------------------------------------------------------------------
+
+    async def _collect_sidecar(self) -> Build | None:
+        query = self._watch(reads.read_intentions, self._caller, self._name)
+        intentions = Intentions([]) if query.is_refused else query.value
+        common = self._collect_common(())
+        if common is None or intentions is None:
+            return None
+        inbound = self._to_inbound(
+            common.proxy.config, intentions, allows_by_default=self._allows_by_default and not query.is_refused
+        )
+        if common.refusals:
+            return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=[]))
+        is_transparent, explicit = common.proxy.mode == "transparent", []
+        for upstream in common.proxy.upstreams or ():
+            if upstream.local_bind_port or upstream.local_bind_socket_path:
+                explicit.append(upstream)
+            elif not is_transparent:
+                self.problems.append(f"the upstream {upstream.destination_name} is closed: it needs a LocalBindPort")
+        upstreams = await self._collect_upstreams(explicit, common)
+        transparent = await self._collect_transparent(common) if is_transparent else None
+        return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=upstreams, transparent=transparent))
+
+    async def _collect_transparent(self, common: Inputs) -> list[TransparentUpstream] | None:
+        """Return the services that the intentions allow, or None while one is unknown: the listener would interrupt it."""
+        was_complete, self.is_complete = self.is_complete, True
+        services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
+        decisions = self._get_value(self._watch(reads.read_decisions, self._caller, self._name))
+        defaults = self._read_entries(_SERVICE_DEFAULTS)
+        names = []
+        if decisions is not None and self.is_complete:
+            for_others = decisions.get(WILDCARD, self._allows_by_default)
+            names = [
+                name for name in services if name not in (self._name, CONSUL_SERVICE) and decisions.get(fold(name), for_others)
+            ]
+        if len(names) > _MANY_UPSTREAMS:
+            self.problems.append(f"it has over {_MANY_UPSTREAMS} upstreams, which slows each update; allow fewer by intentions")
+        # A registered upstream of the same service has its settings.
+        registered = {
+            each.destination_name: each
+            for each in self._service.proxy.upstreams or ()
+            if each.datacenter in ("", common.datacenter)
+            and each.destination_type != "prepared_query"
+            and not each.destination_peer
+        }
+        implicit = [registered.get(name) or Upstream(destination_name=name) for name in names]
+        service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
+        merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
+        upstreams = [
+            TransparentUpstream(each, found, services[name], defaults.get(fold(name), {}).get("Destination"))
+            for each, found in await self._collect_upstreams(merged, common)
+            if (name := each.destination_name)
+        ]
+        is_known, self.is_complete = self.is_complete, self.is_complete and was_complete
+        return upstreams if is_known else None
+
+    async def _collect_upstreams(self, upstreams: Iterable[Upstream], common: Inputs) -> list[tuple[Upstream, Destination]]:
+        found = []
+        for upstream in upstreams:
+            await self._pauses.pause_if_due()
+            try:
+                if destination := self._collect_upstream(upstream, common.roots.trust_domain):
+                    found.append((upstream, destination))
+            except ValueError as error:
+                self.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
+        return found
 
     def _collect_upstream(self, upstream: Upstream, trust_domain: str) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `ValueError` for an unusable upstream."""
@@ -112,32 +213,170 @@ class Collector:
             raise ValueError(override)
         if upstream.destination_peer or upstream.destination_port:
             raise ValueError("DestinationPeer and DestinationPort are not supported")
-        if not (upstream.local_bind_port or upstream.local_bind_socket_path):
-            raise ValueError("it needs a LocalBindPort")
-        overrides = reads.Overrides(upstream.datacenter, get_protocol(config), get_number(config, "connect_timeout_ms") or 0)
+        timeout = get_number(config, "connect_timeout_ms") or 0
+        overrides = reads.Overrides(upstream.datacenter, get_protocol(config), timeout, upstream.mesh_gateway.mode)
         if upstream.destination_type == "prepared_query":
             query = self._watch(reads.read_prepared_query, self._caller, name, overrides, trust_domain)
             return None if "Query not found" in str(query.error) else self._get_value(query)
-        return self._collect_chain(name, overrides, upstream.mesh_gateway.mode)
+        return self._collect_chain(name, overrides)
 
-    def _collect_chain(self, name: str, overrides: reads.Overrides, gateway_mode: str) -> Destination | None:
+    def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
         chain = self._get_value(self._watch(reads.read_chain, self._caller, name, overrides))
         if chain is None:
             return None
-        return Destination(chain, {key: self._collect_endpoints(target, gateway_mode) for key, target in chain.targets.items()})
+        has_choice = len(chain.targets) > 1
+        return Destination(chain, {key: self._route_to(target, has_choice=has_choice) for key, target in chain.targets.items()})
 
-    def _collect_endpoints(self, target: ChainTarget, gateway_mode: str) -> list[Endpoint] | None:
-        is_remote = target.datacenter != self._caller.datacenter
-        if target.peer or (is_remote and (gateway_mode or target.mesh_gateway.mode) in ("local", "remote")):
-            self.problems.append(
-                f'{target.id} is not used: peers and mesh gateways are not supported, set MeshGateway.Mode to "none"'
-            )
+    def _route_to(self, target: ChainTarget, *, has_choice: bool) -> list[Endpoint] | None:
+        """Return the endpoints for a target: its instances, or the mesh gateways that lead to them."""
+        if target.peer:
+            self.problems.append(f"{target.id} is not used: peers are not supported")
             return []
-        query = self._watch(reads.read_endpoints, self._caller, target.service, target.datacenter, target.subset)
-        if query.value == [] and not all(self._authorizer.allows_all(kind, Access.READ) for kind in (NODE, SERVICE)):
+        endpoints = self._collect_endpoints(target.service, target.datacenter, target.subset, has_choice=has_choice)
+        mode = target.mesh_gateway.mode
+        if not endpoints or target.datacenter == self._caller.datacenter or mode not in ("local", "remote"):
+            return endpoints
+        datacenter = target.datacenter if mode == "remote" else self._caller.datacenter
+        query = self._derive(reads.derive_mesh_gateways, self._caller, datacenter)
+        if query.value == []:
             self.problems.append(
-                f"{target.service} has no instance that the token of the proxy may read;"
+                f"{target.id} is not used: {datacenter} has no mesh gateway that the token of the proxy may read"
+            )
+        return [] if query.value is None and query.error else _lead_to(query.value, endpoints)
+
+    def _collect_endpoints(
+        self, service: str, datacenter: str, subset: ResolverSubset, *, has_choice: bool
+    ) -> list[Endpoint] | None:
+        """Return the sidecars and terminating gateways of a service. `has_choice`: the caller has other targets too."""
+        query = self._watch(reads.read_endpoints, self._caller, service, datacenter, subset)
+        if query.value is None:
+            # Without endpoints, Envoy would wait for them instead of using a failover target.
+            return [] if datacenter != self._caller.datacenter and query.error else None
+        if not query.value and not all(self._authorizer.allows_all(kind, Access.READ) for kind in (NODE, SERVICE)):
+            self.problems.append(
+                f"{service} has no instance that the token of the proxy may read;"
                 " it needs service:read on the service and its sidecars, and node:read on their nodes"
             )
-        # Without endpoints, Envoy would wait for them instead of using a failover target.
-        return [] if is_remote and query.value is None and query.error else query.value
+        gateways = [endpoint for endpoint in query.value if endpoint.is_gateway]
+        if not gateways or (len(gateways) == len(query.value) and not has_choice):
+            return query.value
+        behind = self._derive(reads.derive_linked_instances, self._caller, service, datacenter, subset)
+        if behind.value is None:
+            return query.value
+        return [endpoint for endpoint in query.value if not endpoint.is_gateway] + (_lead_to(gateways, behind.value) or [])
+
+    # --- Gateways -----------------------------------------------------------------------------------------------------
+
+    async def _collect_ingress(self, dns_domain: str) -> Build | None:
+        """Collect for an ingress or API gateway. It waits for all chains, because routes without one interrupt its service."""
+        is_ingress = self._service.kind == INGRESS
+        if is_ingress:
+            entry = self._watch(reads.read_entry, self._caller, INGRESS, self._name).value
+        else:
+            query = self._watch(reads.read_api_gateway, self._caller, self._name)
+            entry = {} if query.is_refused else query.value
+        if entry is None:
+            return None
+        common = self._collect_common(
+            ingress.list_certificate_names(entry, self._caller.datacenter, dns_domain) if is_ingress else ()
+        )
+        names = {service["Name"] for service in (ingress if is_ingress else api_gateway).list_services(entry)}
+        if is_ingress and WILDCARD in names:
+            names |= self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
+        if common is None:
+            return None
+        destinations = {}
+        for name in sorted(names - {WILDCARD}):
+            await self._pauses.pause_if_due()
+            if destination := self._collect_chain(name, reads.Overrides(gateway_mode=common.proxy.mesh_gateway.mode)):
+                destinations[name] = destination
+        inputs = IngressInputs(common=common, entry=entry, destinations=destinations)
+        build = ingress.build_ingress if is_ingress else api_gateway.build_api_gateway
+        return partial(build, inputs) if self.is_complete or common.refusals else None
+
+    async def _collect_terminating(self) -> Build | None:
+        entry = self._read_entry(TERMINATING, self._name)
+        defaults, resolvers = self._read_entries(_SERVICE_DEFAULTS), self._read_entries("service-resolver")
+        links = {fold(link["Name"]): link for link in entry.get("Services") or ()}
+        if wildcard := links.pop(WILDCARD, None):
+            names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
+            names = names | {each["Name"] for each in defaults.values() if each.get("Destination")}
+            links = {fold(name): {**wildcard, "Name": name} for name in sorted(names)} | links
+        if (common := self._collect_common(None)) is None:
+            return None
+        services = []
+        for key, link in links.items():
+            await self._pauses.pause_if_due()
+            try:
+                if service := self._collect_linked(common, link, defaults, resolvers.get(key, {})):
+                    services.append(service)
+            except ValueError as error:
+                self.problems.append(f"the service {link['Name']} is closed: {error}")
+        return partial(build_terminating, TerminatingInputs(common=common, services=services))
+
+    def _collect_linked(self, common: Inputs, link: Json, defaults: Mapping[str, Json], resolver: Json) -> LinkedService | None:
+        """Return a service of a terminating gateway, or None if it is unknown. Raises `ValueError` if it must pass no traffic."""
+        name, domain = link["Name"], common.roots.trust_domain
+        # The agent hands out a certificate that it already has without asking the servers.
+        if not self._authorizer.allows(SERVICE, Access.WRITE, name):
+            raise ValueError("the token of the gateway needs service:write on it")
+        service = NodeService(service=name)
+        proxy, refusals = _merge(service, self._select_defaults(service, defaults))
+        if refusals:
+            raise ValueError(refusals[0])
+        leaf = self._get_value(self._watch(reads.read_leaf, self._caller, name, ()))
+        intentions = self._get_value(self._watch(reads.read_intentions, self._caller, name))
+        endpoints: dict[str, list[Endpoint]] = {}
+        if external := defaults.get(fold(name), {}).get("Destination"):
+            for address in external["Addresses"]:
+                host = get_destination_name(address, service_host(domain, common.datacenter, name))
+                endpoints[host] = [Endpoint(address, external["Port"], is_healthy=True, weight=1)]
+        else:
+            for label, subset in _list_subsets(resolver):
+                query = self._derive(reads.derive_linked_instances, self._caller, name, common.datacenter, subset)
+                if (found := self._get_value(query)) is not None:
+                    endpoints[service_host(domain, common.datacenter, name, label)] = found
+        if leaf is None or intentions is None:
+            return None
+        inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default)
+        return LinkedService(name, link, leaf, inbound, resolver, endpoints, is_destination=bool(external))
+
+    async def _collect_mesh_gateway(self) -> Build | None:
+        names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
+        datacenters = self._get_value(self._watch(reads.read_datacenters, self._caller)) or []
+        resolvers, terminating = self._read_entries("service-resolver"), self._read_entries(TERMINATING)
+        if (common := self._collect_common(None)) is None:
+            return None
+        names = names | {link["Name"] for entry in terminating.values() for link in entry.get("Services") or ()} - {WILDCARD}
+        domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
+        subsets = [(label, name, subset) for name in names for label, subset in _list_subsets(resolvers.get(fold(name), {}))]
+        for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
+            await self._pauses.pause_if_due()
+            query = self._watch(reads.read_endpoints, self._caller, name, common.datacenter, subset)
+            if self._get_value(query):
+                found = self._collect_endpoints(name, common.datacenter, subset, has_choice=False)
+                endpoints.setdefault(service_host(domain, common.datacenter, name, label), found)
+        for datacenter in datacenters:
+            if datacenter != common.datacenter:
+                # While they are unknown, Envoy continues with the gateways that it has.
+                gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
+                endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
+        return partial(build_mesh_gateway, MeshGatewayInputs(common=common, endpoints=endpoints))
+
+
+def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Proxy, list[str]]:
+    """Return the effective settings of a service, and the reasons why it must pass no traffic."""
+    proxy, own = merge_defaults(service, entries), entries.get((_SERVICE_DEFAULTS, get_service_name(service)), {})
+    return proxy, list(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": own.get("RateLimits")}))
+
+
+def _list_subsets(resolver: Json) -> list[tuple[str, ResolverSubset]]:
+    named = (resolver.get("Subsets") or {}).items()
+    return [("", _ALL_INSTANCES), *((label, msgspec.convert(subset, ResolverSubset)) for label, subset in named)]
+
+
+def _lead_to(gateways: list[Endpoint] | None, instances: list[Endpoint]) -> list[Endpoint] | None:
+    """Return gateways that are healthy only while an instance behind them is. Otherwise no failover would happen."""
+    if gateways is None or any(instance.is_healthy for instance in instances):
+        return gateways
+    return [gateway._replace(is_healthy=False) for gateway in gateways]

@@ -10,13 +10,17 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
+from discovery.features.mesh.ca.identity import service_host
 from discovery.features.mesh.envoy.clusters import to_endpoint
-from discovery.features.mesh.envoy.inputs import Destination, Endpoint, Intentions
+from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Destination, Endpoint, Intentions
 from discovery.features.mesh.envoy.values import Json
 from discovery.features.mesh.schema import (
+    CONFIG_ENTRY_LIST,
     CONNECT_CA_ROOTS,
     DISCOVERY_CHAIN_GET,
     INTENTION_MATCH,
+    INTERNAL_API_GATEWAY,
+    INTERNAL_VIRTUAL_IPS,
     CaRoots,
     DiscoveryChainRequest,
     IntentionMatchEntry,
@@ -26,17 +30,23 @@ from discovery.features.mesh.schema import (
 )
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.config_entries import SERVICE_INTENTIONS, ResolverSubset
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, ResolverSubset
 from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.model.gateway_services import select_without_sidecar
+from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import apply_panic_threshold
-from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode
+from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, MeshGateway
 from discovery.tasks import in_batches
 from discovery.transport.filtering import apply_filter
 
+from .queries import QuerySet
+
 _WAIT_SECONDS: Final = 600
+_POLL_SECONDS: Final = 5.0
+"""Time between two reads of the datacenters, and of the names of their mesh gateways."""
 _PREPARED_QUERY_SECONDS: Final = 30.0
 """Time between two executions of a prepared query, which cannot block."""
 
@@ -76,6 +86,7 @@ class Overrides(NamedTuple):
     datacenter: str = ""
     protocol: str = ""
     connect_timeout_ms: int = 0
+    gateway_mode: str = ""
 
 
 class DnsRules(NamedTuple):
@@ -105,6 +116,33 @@ async def read_entry(index: int, caller: Caller, kind: str, name: str) -> tuple[
     return reply.index, reply.entries[0] if reply.entries else {}
 
 
+async def read_entries(index: int, caller: Caller, kind: str) -> tuple[int, dict[str, Json]]:
+    """Read the entries of a kind that the token may read, by their folded names."""
+    reply = await caller.delegate.call(CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind=kind, **caller.build_options(index)))
+    return reply.index, {fold(entry["Name"]): entry for entry in reply.entries or ()}
+
+
+async def read_api_gateway(index: int, caller: Caller, name: str) -> tuple[int, Json]:
+    """Read the result of `ApiGateways.read_for_proxy`. It is empty if the gateway has no entry."""
+    reply = await caller.delegate.call(INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name=name, **caller.build_options(index)))
+    return reply.index, reply.entries[0] if reply.entries else {}
+
+
+async def read_virtual_ips(index: int, caller: Caller) -> tuple[int, dict[str, list[str]]]:
+    """Read the addresses of all services of the mesh."""
+    reply = await caller.delegate.call(INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(**caller.build_options(index)))
+    return reply.index, {each.name: [each.address, *each.manual] for each in reply.services}
+
+
+async def read_decisions(index: int, caller: Caller, source: str) -> tuple[int, dict[str, bool]]:
+    """Read whether the intentions let `source` call a destination, by its folded name or `*`. Permissions count as a yes."""
+    match = IntentionQueryMatch(type="source", entries=[IntentionMatchEntry("default", source)])
+    reply = await caller.delegate.call(INTENTION_MATCH, IntentionQueryRequest(match=match, **caller.build_options(index)))
+    matches = sorted(reply.matches[0] if reply.matches else [], key=lambda intention: intention.precedence)
+    local = (each for each in matches if each.has_local_source and each.source_name in (source, WILDCARD))
+    return reply.index, {fold(each.destination_name): each.action == "allow" or bool(each.permissions) for each in local}
+
+
 async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int, Intentions]:
     """Read the intentions together with their entries, so that none takes effect before its JWT requirement."""
     match = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry("default", service)])
@@ -116,7 +154,7 @@ async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int
 
 
 async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:
-    """Read the names of the services that a wildcard of an ingress gateway can match."""
+    """Read the names of the services that a gateway can serve."""
     reply = await caller.delegate.call(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(**caller.build_options(index)))
     names: set[str] = set()
     async for batch in in_batches(reply.services):
@@ -128,6 +166,7 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
     request = DiscoveryChainRequest(
         name=service,
         evaluate_in_datacenter=overrides.datacenter,
+        override_mesh_gateway=MeshGateway(overrides.gateway_mode),
         override_protocol=overrides.protocol,
         override_connect_timeout=overrides.connect_timeout_ms * 10**6,
         **caller.build_options(index),
@@ -141,10 +180,59 @@ async def read_endpoints(
 ) -> tuple[int, list[Endpoint]]:
     request = r.ServiceSpecificRequest(service_name=service, connect=True, **caller.build_options(index, datacenter))
     reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
-    instances = await apply_filter(subset.filter, CheckServiceNode, reply.nodes)
-    return reply.index, await _to_endpoints(
-        instances, only_passing=subset.only_passing, is_remote=datacenter != caller.datacenter
-    )
+    # A terminating gateway applies the filter itself, to the instances behind it.
+    gateways = [node for node in reply.nodes if node.service.kind == TERMINATING]
+    instances = [node for node in reply.nodes if node.service.kind != TERMINATING] if gateways else reply.nodes
+    instances = [*await apply_filter(subset.filter, CheckServiceNode, instances), *gateways]
+    is_remote = datacenter != caller.datacenter
+    return reply.index, await _to_endpoints(instances, only_passing=subset.only_passing, is_remote=is_remote)
+
+
+async def _read_health(
+    index: int, caller: Caller, service: str, datacenter: str, *, connect: bool
+) -> tuple[int, list[CheckServiceNode]]:
+    request = r.ServiceSpecificRequest(service_name=service, connect=connect, **caller.build_options(index, datacenter))
+    reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    return reply.index, list(reply.nodes)
+
+
+async def derive_linked_instances(
+    queries: QuerySet, _previous: object, caller: Caller, service: str, datacenter: str, subset: ResolverSubset
+) -> list[Endpoint] | None:
+    """Return the instances to which a terminating gateway connects."""
+    plain, meshed = (queries.watch(_read_health, caller, service, datacenter, connect=connect) for connect in (False, True))
+    instances, proxies = plain.get(), meshed.get()
+    if instances is None or proxies is None:
+        return None
+    selected = await apply_filter(subset.filter, CheckServiceNode, select_without_sidecar(instances, proxies))
+    return await _to_endpoints(selected, only_passing=subset.only_passing, is_remote=False)
+
+
+async def _read_gateway_names(index: int, caller: Caller, datacenter: str) -> tuple[int, list[str]]:
+    """Poll the names of the mesh gateways. A blocking query would return for each change of the catalog."""
+    if index:
+        await asyncio.sleep(_POLL_SECONDS)
+    options = caller.build_options(0, datacenter) | {"allow_stale": index > 0}
+    request = r.ServiceDumpRequest(service_kind=MESH_GATEWAY, use_service_kind=True, **options)
+    reply = await caller.delegate.call(methods.INTERNAL_SERVICE_DUMP, request)
+    return 1, sorted({node.service.service for node in reply.nodes})
+
+
+async def derive_mesh_gateways(queries: QuerySet, _previous: object, caller: Caller, datacenter: str) -> list[Endpoint] | None:
+    """Return the mesh gateways of a datacenter. Those of another one have their WAN addresses."""
+    names = queries.watch(_read_gateway_names, caller, datacenter).get()
+    results = [queries.watch(_read_health, caller, name, datacenter, connect=False).get() for name in names or ()]
+    if names is None or None in results:
+        return None
+    gateways = [node for nodes in results for node in nodes or () if node.service.kind == MESH_GATEWAY]
+    return await _to_endpoints(gateways, only_passing=False, is_remote=datacenter != caller.datacenter)
+
+
+async def read_datacenters(index: int, caller: Caller) -> tuple[int, list[str]]:
+    if index:
+        await asyncio.sleep(_POLL_SECONDS)
+    names = await caller.delegate.call(methods.CATALOG_LIST_DATACENTERS, r.QueryOptions(**caller.build_options(0)))
+    return 1, sorted(names)
 
 
 async def read_instances(
@@ -180,7 +268,7 @@ async def read_prepared_query(
     cluster = f"{name}.default.{datacenter}.query.{domain}"
     target = ChainTarget(
         id=name, service=reply.service, namespace="default", datacenter=reply.datacenter, mesh_gateway=NO_MESH_GATEWAY,
-        subset=ResolverSubset(), sni=cluster, name=cluster,
+        subset=ResolverSubset(), sni=service_host(domain, reply.datacenter, reply.service), name=cluster,
     )  # fmt: skip
     resolver = ChainResolver(connect_timeout=Duration((overrides.connect_timeout_ms or 5000) * 10**6), target=name)
     chain = Chain(

@@ -11,9 +11,7 @@ from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.envoy.ingress import build_ingress
-from discovery.features.mesh.envoy.inputs import INGRESS, IngressInputs, SidecarInputs
-from discovery.features.mesh.envoy.sidecar import build_closed_sidecar, build_sidecar
+from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Resources
 from discovery.features.mesh.envoy.support import find_kind_refusal
 from discovery.local.services import LocalState
 from discovery.model.errors import DiscoveryError
@@ -24,7 +22,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
-from .collector import Collector, get_service_name
+from .collector import Build, Collector, get_service_name
 from .messages import LISTENERS, SECRETS, Request, Snapshot, decode_request, encode_resources, encode_response
 from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
@@ -43,6 +41,7 @@ TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
 _LOADING_SECONDS: Final = 3.0
 """Time for which a new stream waits for slow upstreams, before it sends the other resources."""
+_GATEWAY_LOADING_SECONDS: Final = 20.0
 
 
 class XdsServer(NamedTuple):
@@ -76,6 +75,8 @@ class _Session:
         self._subscriptions = Subscriptions()
         self._snapshot: Snapshot = {}
         self._is_complete = False
+        self._loading_ends = 0.0
+        """Until when the first update with new queries waits for them. 0: it was sent."""
         self._problems: set[str] = set()
 
     @property
@@ -164,8 +165,7 @@ class _Session:
     # --- Updates ------------------------------------------------------------------------------------------------------
 
     async def _update_on_changes(self) -> None:
-        loop, changed = asyncio.get_running_loop(), self._queries.changed
-        loading_ends, caller = loop.time() + _LOADING_SECONDS, None
+        loop, changed, caller = asyncio.get_running_loop(), self._queries.changed, None
         while True:
             has_changed, previous = changed.is_set(), caller
             changed.clear()
@@ -173,46 +173,49 @@ class _Session:
             self._service = self._server.local.registration(self._service.id) or self._service
             identity = await self._authorize(self._service)
             caller = self._server.caller._replace(token=self._token, permissions=identity.authorizer.key)
+            if caller != previous:
+                self._loading_ends = loop.time() + (_GATEWAY_LOADING_SECONDS if self._has_one_listener else _LOADING_SECONDS)
             unsubscribe = self._server.identities.on_change(self._token, changed.set)
             try:
-                if has_changed or caller != previous or not self._snapshot:
-                    await self._update(caller, identity, may_wait=not self._snapshot and loop.time() < loading_ends)
+                if has_changed or self._loading_ends:
+                    await self._update(caller, identity, may_wait=loop.time() < self._loading_ends)
                 idle_seconds = TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(idle_seconds if self._snapshot else _LOADING_SECONDS):
+                    async with asyncio.timeout(_LOADING_SECONDS if self._loading_ends else idle_seconds):
                         await changed.wait()
             finally:
                 unsubscribe()
 
+    @property
+    def _has_one_listener(self) -> bool:
+        """Whether all services share a listener, so that an update without one of them ends its connections."""
+        return self._service.kind in (TERMINATING, MESH_GATEWAY)
+
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
-        collector = Collector(self._queries, caller, identity.authorizer, self._service)
-        inputs: SidecarInputs | IngressInputs | None
-        if self._service.kind == INGRESS:
-            inputs = await collector.collect_ingress(self._server.dns().domain)
-        else:
-            inputs = await collector.collect_sidecar(
-                allows_by_default=self._server.access.connects_by_default(identity.authorizer)
-            )
-        if inputs is not None:
-            self._queries.release_unused()
+        allows = self._server.access.connects_by_default(identity.authorizer)
+        collector = Collector(self._queries, caller, identity.authorizer, self._service, allows_by_default=allows)
+        build = await collector.collect(self._server.dns().domain)
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
-        if inputs is not None and not (may_wait and self._queries.is_loading()):
-            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(THREAD, _build, inputs, self._snapshot)
-            self._is_complete = collector.is_complete or bool(inputs.common.refusals) or not self._snapshot[LISTENERS]
+        if build is not None and not (may_wait and self._is_loading(collector)):
+            self._queries.release_unused()
+            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(THREAD, _encode, build, self._snapshot)
+            self._is_complete, self._loading_ends = collector.is_complete or not self._snapshot[LISTENERS], 0.0
             self._send_responses()
             problems.update(found)
         for problem in sorted(problems - self._problems):
             _log.warning("proxy is not fully configured", extra=fields(proxy=self._service.id, reason=problem))
         self._problems = problems
 
+    def _is_loading(self, collector: Collector) -> bool:
+        return self._queries.is_loading() or (self._has_one_listener and not collector.is_complete)
 
-def _build(inputs: SidecarInputs | IngressInputs, previous: Snapshot) -> tuple[Snapshot, list[str]]:
+
+def _encode(build: Build, previous: Snapshot) -> tuple[Snapshot, list[str]]:
     """Return the encoded resources and their problems."""
     try:
-        resources = build_sidecar(inputs) if isinstance(inputs, SidecarInputs) else build_ingress(inputs)
+        resources = build()
     except ValueError as error:
         # With its previous resources, the proxy would also continue with its previous intentions.
-        resources = build_closed_sidecar()
-        resources.problems.append(f"all traffic is refused: {error}")
+        resources = Resources(problems=[f"all traffic is refused: {error}"])
     return encode_resources(resources, previous), resources.problems

@@ -8,6 +8,7 @@ from itertools import count
 from typing import Final
 
 from discovery.features.mesh.envoy.sidecar import PUBLIC_LISTENER
+from discovery.features.mesh.envoy.tls import LEAF, ROOTS
 
 from .messages import (
     CLUSTERS,
@@ -25,6 +26,8 @@ from .messages import (
 )
 
 _ALL: Final = "*"
+_MANY_ROUTES: Final = 50
+"""Number of route tables from which they share a response, because one exchange for each would take too long."""
 _NEEDED_TYPE: Final = {CLUSTERS: ENDPOINTS, LISTENERS: ROUTES}
 
 
@@ -99,7 +102,7 @@ class Subscriptions:
             if kind in (LISTENERS, ROUTES) and self._is_pending(CLUSTERS, ENDPOINTS, SECRETS):
                 # Requests would fail until their clusters are ready. Intentions must not wait for an upstream.
                 changed = {name: resource for name, resource in changed.items() if name.startswith(PUBLIC_LISTENER)}
-            if kind == ROUTES and len(changed) > 1:
+            if kind == ROUTES and 1 < len(changed) < _MANY_ROUTES:
                 # Envoy does not apply the rest of a response after an invalid route table.
                 changed = dict([next(iter(changed.items()))])
             if suspect := next((name for name in changed if name in subscription.suspects), None):
@@ -120,9 +123,12 @@ class Subscriptions:
         """
         for kind, subscription in self._by_type.items():
             subscription.rejected = {name: old for name, old in subscription.rejected.items() if snapshot[kind].get(name) == old}
-        listeners = snapshot[LISTENERS] if self._by_type[SECRETS].rejected else self._by_type[LISTENERS].rejected
+        # Without any other secret, only the filter chains that use it refuse their connections.
+        lacks_secret = self._by_type[SECRETS].rejected.keys() & {LEAF, ROOTS}
+        listeners = snapshot[LISTENERS] if lacks_secret else self._by_type[LISTENERS].rejected
         # Connections that are open outlive their listener, and use its routes.
         routes = {*self._by_type[ROUTES].rejected, *(name for listener in listeners.values() for name in listener.needs)}
+        routes.update(name for name in self._by_type[ROUTES].names - snapshot[ROUTES].keys() if name.startswith(PUBLIC_LISTENER))
         result = (
             {**snapshot, ROUTES: {**snapshot[ROUTES], **{name: encode_closed_routes(name) for name in routes}}}
             if routes

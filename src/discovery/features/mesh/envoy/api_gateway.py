@@ -1,0 +1,263 @@
+"""Resources of an API gateway: a listener for each port, with the routes that the servers have bound to it.
+
+A rule of an `http-route` becomes one route of a `service-router` for each of its matches and services. Envoy draws one random
+number for a request, so routes for rising fractions of the requests divide them by weight. So each keeps its own filters.
+"""
+
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Final
+
+import msgspec
+
+from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, list_route_services
+from discovery.model.config_entries import RouteHTTP, ServiceRoute
+from discovery.model.discovery_chain import Chain, ChainRoute
+from discovery.model.duration import decode_duration
+from discovery.model.proxy_values import check_route
+
+from .clusters import build_clusters, get_cluster_name
+from .inputs import IngressInputs, Resources
+from .listeners import (
+    TLS_INSPECTOR,
+    build_chain,
+    build_http_manager,
+    build_listener,
+    build_normalization,
+    build_tcp_proxy,
+    list_gateway_addresses,
+)
+from .routes import ALL_PATHS, build_match, build_route
+from .tls import build_gateway_tls, build_secrets
+from .values import HTTP_PROTOCOLS, Json, omit_unset
+
+_MILLION: Final = 10**6
+
+
+def list_services(entry: Json) -> list[Json]:
+    """Return the services of all routes of a gateway. `entry` is the result of `ApiGateways.read_for_proxy`."""
+    routes = (route for listener in entry.get("Listeners") or () for route in listener["Routes"])
+    return [dict(service) for route in routes for service in list_route_services(route)]
+
+
+def build_api_gateway(inputs: IngressInputs) -> Resources:
+    resources, common = Resources(secrets=build_secrets(inputs.common)), inputs.common
+    if common.refusals:
+        return resources
+    chains = _add_clusters(resources, inputs)
+    by_port: dict[int, list[Json]] = {}
+    for listener in inputs.entry.get("Listeners") or ():
+        by_port.setdefault(listener["Port"], []).append(listener)
+        if listener["Problem"]:
+            resources.problems.append(f"the listener {listener['Name']} is closed: {listener['Problem']}")
+    # The check of the gateway connects to the port of its registration.
+    for port in {*by_port, common.service.port} - {0}:
+        listeners, filter_chains = by_port.get(port, []), []
+        has_tls = any(listener["Certificates"] for listener in listeners)
+        if not all(listener["Problem"] for listener in listeners):
+            groups = [[listener] for listener in listeners] if has_tls else [listeners]
+            filter_chains = [_add_chain(resources, inputs, chains, group, has_tls=has_tls) for group in groups]
+        elif port != common.service.port:
+            continue
+        inspects = has_tls and listeners[0]["Protocol"] in HTTP_PROTOCOLS
+        for address in list_gateway_addresses(common, port):
+            resources.listeners |= build_listener(
+                "api",
+                address,
+                filter_chains,
+                listener_filters=[TLS_INSPECTOR] if inspects else None,
+                traffic_direction="OUTBOUND",
+            )
+    return resources
+
+
+def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chain]:
+    """Add the clusters of all services. Return the chains of those that are usable."""
+    chains = {}
+    for service in list_services(inputs.entry):
+        name = service["Name"]
+        if name in chains or name not in inputs.destinations:
+            continue
+        limits = (inputs.entry.get("Defaults") or {}) | (service.get("Limits") or {})
+        config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
+        try:
+            resources.add(build_clusters(inputs.common, inputs.destinations[name], config))
+            chains[name] = chain = inputs.destinations[name].chain
+        except ValueError as error:
+            resources.problems.append(f"the service {name} is closed: {error}")
+        else:
+            if chain.nodes[chain.start_node].routes:
+                resources.problems.append(f"the service-router of {name} has no effect here, add its rules to the http-route")
+    return chains
+
+
+def _add_chain(
+    resources: Resources, inputs: IngressInputs, chains: dict[str, Chain], listeners: list[Json], *, has_tls: bool
+) -> Json:
+    """Return the filter chain of one listener with TLS, or of all listeners of a port without it. Add what it refers to."""
+    first, port = listeners[0], listeners[0]["Port"]
+    server_name = get_host(first).removesuffix("*") if has_tls else ""
+    try:
+        if has_tls and first["Problem"]:
+            return build_chain([], server_name=server_name)
+        tls = _add_certificates(resources, inputs.entry, first) if has_tls else None
+        if first["Protocol"] not in HTTP_PROTOCOLS:
+            return build_chain(_build_tcp_filters(first, chains), tls)
+    except ValueError as error:
+        resources.problems.append(f"the listener {first['Name']} is closed: {error}")
+        return build_chain([], server_name=server_name)
+    table = f"{port}:{server_name}" if server_name else str(port)
+    others = [get_host(each) for each in inputs.entry["Listeners"] if each["Port"] == port]
+    hosts = [host for listener in listeners for host in _build_virtual_hosts(resources, listener, chains, others)]
+    resources.routes[table] = {"name": table, "virtual_hosts": hosts, "ignore_port_in_host_matching": True}
+    header_limit = min(filter(None, (listener.get("MaxRequestHeadersKB") for listener in listeners)), default=None)
+    # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
+    fields = {"use_remote_address": True, "max_request_headers_kb": header_limit, **build_normalization(inputs.common.mesh)}
+    return build_chain([build_http_manager(f"ingress_upstream_{port}", table, **fields)], tls, server_name)
+
+
+def _add_certificates(resources: Resources, gateway: Json, listener: Json) -> Json:
+    secrets = {}
+    for entry in listener["Certificates"]:
+        name, source = (
+            f"{entry['Kind']}:{entry['Name']}",
+            "inline_string" if entry["Kind"] == "inline-certificate" else "filename",
+        )
+        pair = {"certificate_chain": {source: entry["Certificate"]}, "private_key": {source: entry["PrivateKey"]}}
+        secrets[name] = {"name": name, "tls_certificate": pair}
+    resources.secrets |= secrets
+    own = listener["TLS"]
+    fields = {"TLSMinVersion": "MinVersion", "TLSMaxVersion": "MaxVersion", "CipherSuites": "CipherSuites"}
+    parameters = {name: own.get(field) or (gateway.get("TLS") or {}).get(name) for name, field in fields.items()}
+    return build_gateway_tls(parameters, listener["Protocol"], list(secrets))
+
+
+def _build_tcp_filters(listener: Json, chains: dict[str, Chain]) -> list[Json]:
+    if not listener["Routes"]:
+        return []
+    route = listener["Routes"][0]
+    if setting := find_unsupported(route):
+        raise ValueError(f"{setting} is not supported")
+    chain = chains.get(route["Services"][0]["Name"])
+    if chain is None or (node := chain.nodes[chain.start_node]).resolver is None:
+        raise ValueError("its service is not available")
+    return [build_tcp_proxy(f"ingress_upstream_{listener['Port']}", get_cluster_name(chain, node))]
+
+
+# --- HTTP routes ------------------------------------------------------------------------------------------------------
+
+
+def _build_virtual_hosts(resources: Resources, listener: Json, chains: dict[str, Chain], others: list[str]) -> Iterator[Json]:
+    """Yield the hosts of a listener. Each belongs to the most specific one of `others`, so that no route avoids its settings."""
+    own = get_host(listener)
+    if listener["Problem"]:
+        yield {"name": own, "domains": [own], "routes": [_respond(ALL_PATHS, 403)]}
+        return
+    matches: dict[str, list[tuple[Json, Json, Json]]] = {own: []}
+    for route in listener["Routes"]:
+        for host in route["Hostnames"]:
+            if not any(other != own and covers(own, other) and covers(other, host) for other in others):
+                rules = route["Rules"]
+                matches.setdefault(host, []).extend(
+                    (route, rule, match) for rule in rules for match in rule.get("Matches") or [{}]
+                )
+    for host, items in matches.items():
+        routes: list[Json] = []
+        for route, rule, match in sorted(items, key=lambda item: _rank(item[2])):
+            try:
+                routes += _build_rule(resources, route["Name"], rule, match, chains)
+            except ValueError as error:
+                # The requests of this rule are unknown, and must not reach a later one.
+                resources.problems.append(f"the route {route['Name']} and those after it are closed: {error}")
+                routes.append(_respond(ALL_PATHS, 503))
+        yield {"name": host, "domains": [host], "routes": routes}
+
+
+def _rank(match: Json) -> tuple[int, ...]:
+    path = match.get("Path") or {}
+    counts = (len(path.get("Value") or "/"), len(match.get("Headers") or ()), len(match.get("Query") or ()))
+    return *(-count for count in counts), path.get("Match") != "exact", not match.get("Method")
+
+
+def _respond(match: Json, status: int) -> Json:
+    return {"match": match, "direct_response": {"status": status}}
+
+
+def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains: dict[str, Chain]) -> list[Json]:
+    http = _convert_match(match)
+    check_route({"Match": {"HTTP": http}})
+    condition, services = build_match(msgspec.convert(http, RouteHTTP)), rule.get("Services") or []
+    if setting := find_unsupported(rule):
+        resources.problems.append(f"{setting} is not supported, so the route {name} refuses the requests that it applies to")
+        return [_respond(condition, 403)]
+    limits = list(accumulate(max(1, service.get("Weight", 1)) for service in services))
+    routes = []
+    for service, limit in zip(services, limits, strict=True):
+        share = {"default_value": {"numerator": limit * _MILLION // limits[-1], "denominator": "MILLION"}}
+        own = condition if limit == limits[-1] else {**condition, "runtime_fraction": share}
+        if (chain := chains.get(service["Name"])) is None:
+            routes.append(_respond(own, 503))
+            continue
+        definition = msgspec.convert(_convert_rule(rule, match, service), ServiceRoute, dec_hook=decode_duration)
+        # The last route of a router leads to the splitter or resolver of the service itself.
+        router = chain.nodes[chain.start_node].routes
+        route = build_route(
+            chain, ChainRoute(definition=definition, next_node=router[-1].next_node if router else chain.start_node)
+        )
+        routes.append({**route, "match": own})
+    return routes or [_respond(condition, 503)]
+
+
+def convert_route(entry: Json) -> Iterator[Json]:
+    """Yield routes of a `service-router` that together have all values of an `http-route`, so that the same checks apply."""
+    for rule in entry.get("Rules") or ():
+        yield from ({"Match": {"HTTP": _convert_match(match)}} for match in rule.get("Matches") or ())
+        yield from (_convert_rule(rule, {}, service) for service in rule.get("Services") or ())
+
+
+def _convert_rule(rule: Json, match: Json, service: Json) -> Json:
+    """Return the route of a `service-router` for a match and a service of a rule. The filters of the service apply last."""
+    filters = [part.get("Filters") or {} for part in (rule, service)]
+    settings = filters[0] | {name: value for name, value in filters[1].items() if value}
+    destination = omit_unset(
+        PrefixRewrite=(settings.get("URLRewrite") or {}).get("Path"),
+        RequestHeaders=_merge_header_changes(filters),
+        ResponseHeaders=_merge_header_changes([part.get("ResponseFilters") or {} for part in (rule, service)]),
+        **(settings.get("RetryFilter") or {}),
+        **(settings.get("TimeoutFilter") or {}),
+    )
+    return {"Match": {"HTTP": _convert_match(match)}, "Destination": destination}
+
+
+def _convert_match(match: Json) -> Json:
+    path = match.get("Path") or {}
+    return {
+        f"Path{(path.get('Match') or 'prefix').title()}": path.get("Value", ""),
+        "Header": [_convert_condition(each) | {"Invert": bool(each.get("Invert"))} for each in match.get("Headers") or ()],
+        "QueryParam": [_convert_condition(each) for each in match.get("Query") or ()],
+        "Methods": [match["Method"].upper()] if match.get("Method") else [],
+    }
+
+
+def _convert_condition(condition: Json) -> Json:
+    kind, value = condition["Match"].title(), condition.get("Value", "")
+    if kind in ("Exact", "Regex") and not value:
+        kind, value = "Regex", "^$"
+    return {"Name": condition["Name"], kind: True if kind == "Present" else value}
+
+
+def _merge_header_changes(filters: list[Json]) -> Json | None:
+    """Combine changes as if they were applied in order. Envoy removes headers first, then adds, and then sets."""
+    added: dict[str, str] = {}
+    replaced: dict[str, str] = {}
+    removed: set[str] = set()
+    for changes in (changes for each in filters for changes in each.get("Headers") or ()):
+        for name in map(str.lower, changes.get("Remove") or ()):
+            removed.add(name)
+            added.pop(name, None)
+            replaced.pop(name, None)
+        for name, value in (changes.get("Add") or {}).items():
+            values = replaced if name.lower() in replaced else added
+            values[name.lower()] = f"{values[name.lower()]},{value}" if name.lower() in values else value
+        replaced |= {name.lower(): value for name, value in (changes.get("Set") or {}).items()}
+    return {"Add": added, "Set": replaced, "Remove": sorted(removed)} if added or replaced or removed else None

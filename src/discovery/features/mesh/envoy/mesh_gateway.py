@@ -1,0 +1,29 @@
+"""Resources of a mesh gateway, which forwards TLS connections by their server name (SNI) and does not decrypt them.
+
+Each name has a filter chain. Envoy could also select any cluster by the name, but that would include those of the bootstrap file,
+which lead to the agent and to the admin interface.
+"""
+
+from discovery.model.proxy_values import HOST_NAME
+
+from .clusters import build_cluster
+from .inputs import MeshGatewayInputs, Resources
+from .listeners import TLS_INSPECTOR, build_chain, build_listener, build_tcp_proxy, list_gateway_addresses
+from .values import Json
+
+
+def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
+    resources = Resources()
+    if inputs.common.refusals:
+        return resources
+    chains: dict[str, Json] = {}
+    for name, endpoints in inputs.endpoints.items():
+        cluster = name.removeprefix("*.")
+        if HOST_NAME.fullmatch(cluster) and name.lower() not in chains:
+            resources.add(build_cluster(cluster, endpoints))
+            chains[name.lower()] = build_chain([build_tcp_proxy("mesh_gateway", cluster)], server_name=name)
+        else:
+            resources.problems.append(f"{name!r:.300} is not forwarded: it is not a valid host name, or that of another service")
+    for address in list_gateway_addresses(inputs.common):
+        resources.listeners |= build_listener("mesh_gateway", address, list(chains.values()), listener_filters=[TLS_INSPECTOR])
+    return resources

@@ -1,0 +1,79 @@
+"""Resources of a terminating gateway, which is the sidecar of services that have none.
+
+Callers name the service in their TLS handshake (SNI). For each name, the listener has a filter chain with the certificate and the
+intentions of that service. No chain accepts other names.
+"""
+
+from discovery.model.duration import Duration
+from discovery.model.proxy_values import HOST_NAME
+
+from .clusters import build_cluster
+from .inputs import Endpoint, Inputs, LinkedService, Resources, TerminatingInputs
+from .listeners import TLS_INSPECTOR, build_chain, build_listener, list_gateway_addresses
+from .routes import build_hash_policy
+from .sidecar import PUBLIC_LISTENER, build_inbound
+from .tls import build_external_tls, build_inbound_tls, build_leaf_secret, build_secrets
+from .values import Json, format_duration, get_number, get_protocol, is_ip_address
+
+
+def build_terminating(inputs: TerminatingInputs) -> Resources:
+    common = inputs.common
+    resources = Resources(secrets=build_secrets(common))
+    if common.refusals:
+        return resources
+    chains: dict[str, Json] = {}
+    # The subset `a` of `b` has the same server name as the service `a.b`, which takes precedence.
+    names = [(service, name) for service in inputs.services for name in service.endpoints]
+    for service, name in sorted(names, key=lambda pair: not pair[1].startswith(f"{pair[0].name}.default.")):
+        try:
+            if not HOST_NAME.fullmatch(name) or name.lower() in chains:
+                raise ValueError(f"{name!r:.300} is not a valid host name, or that of another service")
+            chains[name.lower()] = _add_target(resources, common, service, name)
+        except ValueError as error:
+            resources.problems.append(f"the service {service.name} is closed: {error}")
+    for address in list_gateway_addresses(common):
+        resources.listeners |= build_listener(
+            PUBLIC_LISTENER, address, list(chains.values()), listener_filters=[TLS_INSPECTOR], traffic_direction="INBOUND"
+        )
+    return resources
+
+
+def _add_target(resources: Resources, common: Inputs, service: LinkedService, name: str) -> Json:
+    """Add the resources of one server name, and return its filter chain. Raises `ValueError`."""
+    config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
+    table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
+    timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or _get_duration(resolver, "ConnectTimeout")
+    filters, routes = build_inbound(
+        common,
+        service.inbound,
+        table,
+        name,
+        auto_host_rewrite=not service.link.get("DisableAutoHostRewrite"),
+        timeout=format_duration(_get_duration(resolver, "RequestTimeout") or None),
+        hash_policy=build_hash_policy(balancer),
+    )
+    endpoints = service.endpoints[name]
+    chain = build_chain(filters, build_inbound_tls(common, protocol, secret), name)
+    tls = _build_tls(resources, service, endpoints)
+    resources.add(build_cluster(name, endpoints, timeout=timeout, tls=tls, protocol=protocol, balancer=balancer, resolves=True))
+    resources.routes[table] = routes
+    resources.secrets |= build_leaf_secret(secret, service.leaf)
+    return chain
+
+
+def _get_duration(entry: Json, field: str) -> int:
+    return Duration.parse(str(entry.get(field) or "0"))
+
+
+def _build_tls(resources: Resources, service: LinkedService, endpoints: list[Endpoint]) -> Json | None:
+    """Return the transport socket for the connections to a service. The host name of a destination is its default `SNI`."""
+    link, name = service.link, service.link.get("SNI", "")
+    if not link.get("CAFile"):
+        if name:
+            resources.problems.append(f"the SNI of {service.name} has no effect, set CAFile to connect with TLS")
+        return None
+    if not name and service.is_destination and not is_ip_address(endpoints[0].host):
+        name = endpoints[0].host
+    if not name:
+        resources.problems.append(f"any certificate of the CAFile is accepted for {service.name}, set SNI to the name in it")
+    return build_external_tls(name, link["CAFile"], link.get("CertFile", ""), link.get("KeyFile", ""))

@@ -1,0 +1,287 @@
+"""Binding of routes to the listeners of API gateways, and the status that shows its result.
+
+Consul's leader stores the status in the entries. Here it is computed for each read, by the function that also configures the
+gateways, so the two cannot differ. Source: Consul's documentation of `api-gateway`, `http-route` and `tcp-route`.
+"""
+
+import re
+import weakref
+from collections.abc import Iterator
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
+
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult
+from discovery.model.redaction import HIDDEN
+from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
+from discovery.state.discovery_chain import HTTP_PROTOCOLS, ConfigEntry, find_protocol
+from discovery.state.tables import Topics
+
+GATEWAY: Final = "api-gateway"
+BOUND_GATEWAY: Final = "bound-api-gateway"
+_HTTP_ROUTE: Final = "http-route"
+_ROUTE_KINDS: Final = (_HTTP_ROUTE, "tcp-route")
+COMPUTED_KINDS: Final = (GATEWAY, BOUND_GATEWAY, *_ROUTE_KINDS)
+_ANY_HOST: Final = "*"
+_HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9_.-]{1,253}")
+
+
+class _Binding(NamedTuple):
+    """Listener with what it refers to. Each of the three texts is empty, or the reason why it passes no traffic."""
+
+    listener: ConfigEntry
+    routes: list[ConfigEntry]
+    certificates: list[ConfigEntry]
+    conflict: str
+    missing: str
+    unsupported: str
+
+
+def list_hosts(route: ConfigEntry, listener: ConfigEntry) -> list[str]:
+    """Return the host names that both a route and a listener accept."""
+    own = get_host(listener)
+    names = [name for name in map(str.lower, route.get("Hostnames") or [own]) if _HOST.fullmatch(name)]
+    return sorted({name if covers(own, name) else own for name in names if covers(own, name) or covers(name, own)})
+
+
+def get_host(listener: ConfigEntry) -> str:
+    return str(listener.get("Hostname") or _ANY_HOST).lower()
+
+
+def covers(pattern: str, host: str) -> bool:
+    """Return whether `pattern` accepts all that `host` does. `*.example.com` keeps its dot, so it excludes `badexample.com`."""
+    return host.endswith(pattern[1:]) if pattern.startswith(_ANY_HOST) else pattern == host
+
+
+def list_route_services(route: ConfigEntry) -> list[ConfigEntry]:
+    return [service for part in route.get("Rules") or [route] for service in part.get("Services") or ()]
+
+
+def find_unsupported(owner: ConfigEntry) -> str:
+    """Return the name of a protection that a rule or one of its services requests and the gateway lacks, or an empty text."""
+    for part in (owner, *(owner.get("Services") or ())):
+        filters = part.get("Filters") or {}
+        settings = {
+            "JWT": (filters.get("JWT") or {}).get("Providers"),
+            "ExtAuthz": (filters.get("ExtAuthz") or {}).get("Enabled"),
+            "ExtProc": filters.get("ExtProc"),
+            "TLS.SDS": (part.get("TLS") or {}).get("SDS"),
+        }
+        if name := next((name for name, value in settings.items() if value), ""):
+            return name
+    return ""
+
+
+class ApiGateways:
+    """Views of the gateways and routes. They depend on entries of many kinds, so their readers watch all."""
+
+    def __init__(self, topics: Topics, entries: ConfigEntries) -> None:
+        self._topics = topics
+        self._table = entries.table
+        # A reference cycle would keep replaced tables in memory.
+        entries.views |= {kind: partial(ApiGateways.get, weakref.proxy(self), kind) for kind in COMPUTED_KINDS}
+
+    def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
+        entry = self._find(GATEWAY if kind == BOUND_GATEWAY else kind, name)
+        return self._topics.read(entry and self._show(kind, [entry])[0], CONFIG_ENTRIES)
+
+    def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
+        return self._topics.read(self._show(kind, self._list(GATEWAY if kind == BOUND_GATEWAY else kind)), CONFIG_ENTRIES)
+
+    def read_for_proxy(self, name: str) -> QueryResult[list[ConfigEntry]]:
+        """Return the entry of a gateway, if it exists. The result contains private keys.
+
+        Each listener has further fields: `Routes` with the entries of its routes, whose `Hostnames` are those that it accepts,
+        `Certificates` with their entries, and `Problem`, which is empty or says why the listener must pass no traffic.
+        """
+        gateway = self._find(GATEWAY, name)
+        if gateway is None:
+            return self._topics.read([], CONFIG_ENTRIES)
+        listeners = [
+            {
+                **each.listener,
+                "Routes": [{**route, "Hostnames": list_hosts(route, each.listener)} for route in each.routes],
+                "Certificates": each.certificates,
+                "Problem": each.conflict or each.missing or each.unsupported,
+            }
+            for each in self._bind(gateway)
+        ]
+        return self._topics.read([{**gateway, "Listeners": listeners}], CONFIG_ENTRIES)
+
+    def _find(self, kind: str, name: str) -> ConfigEntry | None:
+        return self._table.rows.get((kind, fold(name)))
+
+    def _list(self, *kinds: str) -> list[ConfigEntry]:
+        rows = self._table.rows
+        return [rows[key] for key in sorted(key for key in rows if key[0] in kinds)]
+
+    # --- Binding ------------------------------------------------------------------------------------------------------
+
+    def _bind(self, gateway: ConfigEntry) -> list[_Binding]:
+        listeners = gateway.get("Listeners") or []
+        routes: list[dict[str, ConfigEntry]] = [{} for _ in listeners]
+        for route in self._list(*_ROUTE_KINDS):
+            parents = [parent for parent in route.get("Parents") or () if fold(parent["Name"]) == fold(gateway["Name"])]
+            if parents and not self._find_refusal(route)[0]:
+                for listener, bound in zip(listeners, routes, strict=True):
+                    if any(_fits(route, parent, listener) for parent in parents):
+                        bound[route["Name"]] = route
+        return [self._bind_listener(gateway, listener, bound) for listener, bound in zip(listeners, routes, strict=True)]
+
+    def _bind_listener(self, gateway: ConfigEntry, listener: ConfigEntry, routes: dict[str, ConfigEntry]) -> _Binding:
+        conflict = _find_port_conflict(gateway, listener)
+        if not conflict and listener["Protocol"] not in HTTP_PROTOCOLS and len(routes) > 1:
+            conflict = f"the listener has the routes {', '.join(routes)}, but a TCP listener can have only one"
+        certificates, missing = [], ""
+        for reference in (listener.get("TLS") or {}).get("Certificates") or ():
+            kind = reference.get("Kind") or "inline-certificate"
+            entry = self._find(kind, reference["Name"])
+            # Earlier releases have copied certificates to other datacenters without their keys.
+            if entry is None or not entry.get("Certificate") or entry.get("PrivateKey", "") in ("", HIDDEN):
+                missing = f'the {kind} "{reference["Name"]}" does not exist, or lacks its certificate or key'
+            else:
+                certificates.append(entry)
+        if not certificates and not missing and _wants_tls(gateway, listener):
+            missing = "the listener has TLS settings, but no Certificates"
+        return _Binding(listener, list(routes.values()), certificates, conflict, missing, _find_protection(gateway, listener))
+
+    def _find_refusal(self, route: ConfigEntry) -> tuple[str, str]:
+        """Return reason and message if a route is not accepted, or else empty texts."""
+        services = list_route_services(route)
+        if not services:
+            return "NoUpstreamServicesTargeted", "the route must have at least one service"
+        for service in services:
+            protocol = find_protocol(self._find, service["Name"])
+            if (protocol in HTTP_PROTOCOLS) != (route["Kind"] == _HTTP_ROUTE):
+                return "InvalidDiscoveryChain", (
+                    f'the service "{service["Name"]}" has the protocol "{protocol}", which does not fit the kind {route["Kind"]}.'
+                    " Set Protocol in its service-defaults"
+                )
+        return "", ""
+
+    # --- Status -------------------------------------------------------------------------------------------------------
+
+    def _show(self, kind: str, entries: list[ConfigEntry]) -> list[ConfigEntry]:
+        if kind == BOUND_GATEWAY:
+            return [_to_bound_gateway(entry, self._bind(entry)) for entry in entries]
+        if kind == GATEWAY:
+            return [{**entry, "Status": {"Conditions": list(_describe_gateway(entry, self._bind(entry)))}} for entry in entries]
+        bind = cache(lambda name: self._bind(gateway) if (gateway := self._find(GATEWAY, name)) else None)
+        shown: list[ConfigEntry] = []
+        for route in entries:
+            reason, message = self._find_refusal(route)
+            conditions = [_build_condition("Accepted", reason, message, "route is valid")]
+            for parent in route.get("Parents") or ():
+                failure = _explain_binding(route, parent, bind(fold(parent["Name"])), is_accepted=not reason)
+                conditions.append(_build_condition("Bound", *failure, "successfully bound route", parent))
+            if name := next(filter(None, map(find_unsupported, route.get("Rules") or [route])), ""):
+                conditions.append(_build_unsupported(f"{name} is not supported, so the traffic that it applies to is refused"))
+            shown.append({**route, "Status": {"Conditions": conditions}})
+        return shown
+
+
+def _fits(route: ConfigEntry, parent: ConfigEntry, listener: ConfigEntry) -> bool:
+    if parent.get("SectionName") not in (None, "", listener["Name"]):
+        return False
+    if route["Kind"] == _HTTP_ROUTE:
+        return listener["Protocol"] in HTTP_PROTOCOLS and bool(list_hosts(route, listener))
+    return listener["Protocol"] not in HTTP_PROTOCOLS
+
+
+def _wants_tls(gateway: ConfigEntry, listener: ConfigEntry) -> bool:
+    own, common = listener.get("TLS") or {}, gateway.get("TLS") or {}
+    return any(own.values()) or bool(common.get("Enabled") or common.get("SDS"))
+
+
+def _find_port_conflict(gateway: ConfigEntry, listener: ConfigEntry) -> str:
+    """Return why a listener cannot have its port. HTTP listeners with different host names can share one."""
+    if not _HOST.fullmatch(get_host(listener)):
+        return f"the Hostname {listener['Hostname']!r:.100} is not valid"
+    for other in gateway["Listeners"]:
+        if other is not listener and other["Port"] == listener["Port"]:
+            is_http = {listener["Protocol"], other["Protocol"]} <= HTTP_PROTOCOLS
+            if (
+                not is_http
+                or get_host(other) == get_host(listener)
+                or _wants_tls(gateway, other) != _wants_tls(gateway, listener)
+            ):
+                return f'the listener "{other["Name"]}" has the same port, but another protocol or use of TLS, or the same host'
+    return ""
+
+
+def _find_protection(gateway: ConfigEntry, listener: ConfigEntry) -> str:
+    settings = {
+        "JWT": any(((listener.get(policy) or {}).get("JWT") or {}).get("Providers") for policy in ("Override", "Default")),
+        "ExtAuthz": (gateway.get("ExtAuthz") or {}).get("Enabled"),
+        "TLS.SDS": any((owner.get("TLS") or {}).get("SDS") for owner in (gateway, listener)),
+    }
+    return next(
+        (f"{name} is not supported, so the listener refuses all traffic" for name, value in settings.items() if value), ""
+    )
+
+
+def _explain_binding(
+    route: ConfigEntry, parent: ConfigEntry, bindings: list[_Binding] | None, *, is_accepted: bool
+) -> tuple[str, str]:
+    """Return reason and message if a route is not bound to a parent, or else empty texts."""
+    if bindings is None:
+        return "GatewayNotFound", "gateway was not found"
+    if not is_accepted:
+        return "FailedToBind", "the route is not accepted"
+    named = [each for each in bindings if parent.get("SectionName") in (None, "", each.listener["Name"])]
+    if not named:
+        return "FailedToBind", f'the gateway has no listener "{parent.get("SectionName", "")}"'
+    fitting = [each for each in named if _fits(route, parent, each.listener)]
+    if not fitting:
+        return "FailedToBind", "no listener has the protocol of the route and accepts one of its Hostnames"
+    return ("FailedToBind", fitting[0].conflict) if all(each.conflict for each in fitting) else ("", "")
+
+
+def _describe_gateway(gateway: ConfigEntry, bindings: list[_Binding]) -> Iterator[dict[str, Any]]:
+    missing = next((each.missing for each in bindings if each.missing), "")
+    yield _build_condition("Accepted", missing and "InvalidCertificates", missing, "gateway is valid")
+    for each in bindings:
+        resource = _refer_to(gateway, each.listener["Name"])
+        yield {
+            "Type": "Conflicted",
+            "Status": str(bool(each.conflict)),
+            "Reason": "RouteConflict" if each.conflict else "NoConflict",
+            "Message": each.conflict or "listener has no route conflicts",
+            "Resource": resource,
+        }
+        yield _build_condition("ResolvedRefs", each.missing and "InvalidCertificateRef", each.missing, "resolved refs", resource)
+        if each.unsupported:
+            yield _build_unsupported(each.unsupported, resource)
+
+
+def _build_condition(kind: str, reason: str, message: str, success: str, resource: ConfigEntry | None = None) -> dict[str, Any]:
+    """Return a condition, which holds if `reason` is empty. `success` is its message then."""
+    return {
+        "Type": kind,
+        "Status": str(not reason),
+        "Reason": reason or kind,
+        "Message": message or success,
+        "Resource": resource,
+    }
+
+
+def _build_unsupported(message: str, resource: ConfigEntry | None = None) -> dict[str, Any]:
+    return _build_condition("Supported", "UnsupportedProtection", message, "", resource)
+
+
+def _refer_to(entry: ConfigEntry, section: str = "") -> dict[str, str]:
+    return {"Kind": entry["Kind"], "Name": entry["Name"], "SectionName": section}
+
+
+def _to_bound_gateway(gateway: ConfigEntry, bindings: list[_Binding]) -> ConfigEntry:
+    listeners, services = [], dict[str, list[dict[str, str]]]()
+    for each in bindings:
+        routes = [] if each.conflict else each.routes
+        certificates = list(map(_refer_to, each.certificates))
+        listeners.append({"Name": each.listener["Name"], "Routes": list(map(_refer_to, routes)), "Certificates": certificates})
+        for route in routes:
+            for service in list_route_services(route):
+                if _refer_to(route) not in (references := services.setdefault(service["Name"], [])):
+                    references.append(_refer_to(route))
+    common = {field: gateway[field] for field in ("Name", "Meta", "CreateIndex", "ModifyIndex") if field in gateway}
+    return {"Kind": BOUND_GATEWAY, **common, "Listeners": listeners, "Services": services}
