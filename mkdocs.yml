@@ -74,6 +74,7 @@ nav:
           - mesh.md
           - config-entries.md
           - envoy.md
+          - gateways.md
           - vault.md
       - Other interfaces:
           - ui.md
