@@ -29,24 +29,25 @@ class CentralSettings:
         self._merged: dict[tuple[str, str], Proxy] = {}
 
     def merge_health(self, result: QueryResult[list[CheckServiceNode]]) -> QueryResult[list[CheckServiceNode]]:
-        return self._convert(result, lambda rows: [replace(row, service=self._merge(row.service)) for row in rows])
+        return self._convert(result, lambda rows: [replace(row, service=self.merge(row.service)) for row in rows])
 
     def merge_instances(self, result: QueryResult[list[ServiceNode]]) -> QueryResult[list[ServiceNode]]:
         def merge(row: ServiceNode) -> ServiceNode:
             service = NodeService(kind=row.service_kind, service=row.service_name, proxy=row.service_proxy)
-            return replace(row, service_proxy=self._merge(service).proxy)
+            return replace(row, service_proxy=self.merge(service).proxy)
 
         return self._convert(result, lambda rows: list(map(merge, rows)))
 
     def merge_node(self, result: QueryResult[NodeServiceList]) -> QueryResult[NodeServiceList]:
-        return self._convert(result, lambda node: replace(node, services=list(map(self._merge, node.services or ())) or None))
+        return self._convert(result, lambda node: replace(node, services=list(map(self.merge, node.services or ())) or None))
 
     def _convert(self, result: QueryResult[T], convert: Callable[[T], T]) -> QueryResult[T]:
         value = convert(result.value)
         reads = (result, *self._reads.values())
         return QueryResult(max(read.index for read in reads), value, tuple(topic for read in reads for topic in read.topics))
 
-    def _merge(self, service: NodeService) -> NodeService:
+    def merge(self, service: NodeService) -> NodeService:
+        """Return a proxy or gateway with its central settings, and other instances as they are."""
         if not service.kind:
             return service
         # The merge is slow, and the thousands of sidecars of a service usually differ only in fields that it does not read.

@@ -159,3 +159,25 @@ def test_upstream_is_critical_if_its_instance_or_all_its_gateways_are(client: Ag
     assert read_states()["tax"] == "passing"
     register(client, "tax", "tax", "warning")
     assert read_states()["tax"] == "warning"
+
+
+def test_gateways_are_shown_only_as_far_as_the_token_may_read(client: Agent) -> None:
+    for entry in (
+        {"Kind": "api-gateway", "Name": "front", "Listeners": [{"Name": "tcp", "Port": 80, "Protocol": "tcp"}]},
+        {"Kind": "tcp-route", "Name": "shop", "Parents": [{"Name": "front"}], "Services": [{"Name": "shop"}]},
+        {"Kind": "tcp-route", "Name": "unbound", "Parents": [{"Name": "front", "SectionName": "x"}], "Services": [{"Name": "b"}]},
+        {"Kind": "service-defaults", "Name": "shop", "MeshGateway": {"Mode": "local"}},
+    ):
+        client.http("PUT", f"/v1/config?token={_ROOT}", entry)
+    upstreams = [{"DestinationName": "far", "Datacenter": "dc2", "LocalBindPort": 9000}]
+    proxy = {"DestinationServiceName": "shop", "Upstreams": upstreams}
+    register(client, "shop-proxy", "shop-proxy", "passing", Kind="connect-proxy", Proxy=proxy)
+    register(client, "wan", "wan", "critical", Kind="mesh-gateway")
+    rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } service "wan" { policy = "deny" }'
+    policy = client.http("PUT", f"/v1/acl/policy?token={_ROOT}", {"Name": uuid4().hex, "Rules": rules})
+    token = client.http("PUT", f"/v1/acl/token?token={_ROOT}", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+    for each, routed, counts in ((_ROOT, True, {"dc1": 0}), (token, False, None)):
+        shop = read(client, "shop", each)
+        assert ("front" in [caller["Name"] for caller in shop["Callers"]]) == routed
+        assert [upstream["Name"] for upstream in read(client, "front", each)["Upstreams"]] == ["shop"] * routed
+        assert (shop["Upstreams"][0]["MeshGateway"], shop["Upstreams"][0].get("HealthyGateways")) == ("local", counts)

@@ -104,3 +104,17 @@ def test_list_filters_entries_and_each_kind_has_a_valid_example(tab: Tab, mesh: 
     assert mesh.http("GET", "/v1/config-entries?name=example") == []
     status, _, text = mesh.status_of("PUT", "/v1/config-entries/validate?delete", {"Kind": "proxy-defaults", "Name": "global"})
     assert (status, b"protocol" in text) == (400, True)
+
+
+def test_status_of_a_route_is_explained_and_is_not_a_change(tab: Tab, agent: Agent) -> None:
+    write(agent, "tcp-route", "unbound", Parents=[{"Name": "late"}], Services=[{"Name": "unbound"}])
+    tab.open(agent, "dc1/config/tcp-route/unbound")
+    tab.expect_text("Not bound, gateway late: gateway was not found")
+    tab.check_accessibility()
+    tab.press("e")
+    text = tab.page.get_by_label("Entry as JSON").input_value()
+    assert "Status" not in json.loads(text)
+    write(agent, "api-gateway", "late", Listeners=[{"Name": "tcp", "Port": 8000, "Protocol": "tcp"}])
+    expect(tab.page.locator(".notice")).to_have_count(0)
+    review(tab, text)
+    tab.expect_text("The entry is valid. 0 lines change.")

@@ -75,3 +75,33 @@ def test_topology_with_many_neighbours_folds_the_calm_ones(tab: Tab, tmp_path: P
         expect(rows).to_have_count(10)
         tab.page.set_viewport_size({"width": 320, "height": 640})
         assert tab.page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+def test_topology_shows_gateways_and_destinations(tab: Tab, agent: Agent) -> None:
+    till, gateways = instance("till"), {"till-out": "terminating-gateway", "till-mesh": "mesh-gateway"}
+    remote = {"DestinationName": "stock", "Datacenter": "far", "LocalBindPort": 9001, "MeshGateway": {"Mode": "local"}}
+    register(agent, till, sidecar(till, Upstreams=[remote, {"DestinationName": "till-bank", "LocalBindPort": 9002}]))
+    route = {"Parents": [{"Name": "till-api"}], "Services": [{"Name": "till"}]}
+    for entry in (
+        {"Kind": "service-defaults", "Name": "till-bank", "Destination": {"Addresses": ["bank.example"], "Port": 443}},
+        {"Kind": "terminating-gateway", "Name": "till-out", "Services": [{"Name": "till-bank"}]},
+        {"Kind": "api-gateway", "Name": "till-api", "Listeners": [{"Name": "tcp", "Port": 8000, "Protocol": "tcp"}]},
+        {"Kind": "tcp-route", "Name": "till", **route},
+    ):
+        agent.http("PUT", "/v1/config", entry)
+    tab.open(agent, "dc1/services/till/topology")
+    tab.expect_text("No healthy mesh gateway leads to stock.", "none healthy in dc1", "till-out, which has no instance")
+    for name, kind in (gateways | {"till-api": "api-gateway"}).items():
+        gateway = instance(name)
+        gateway["Service"]["Kind"] = kind
+        register(agent, gateway)
+    expect(tab.page.locator(".upstreams .remarks")).to_have_text(
+        ["in far, through mesh gateways (mode local), 1 healthy in dc1", "external destination, through the gateway till-out"]
+    )
+    expect(tab.page.locator(".callers li").first).to_have_text(re.compile("till-api.*Allowed.*API gateway"))
+    tab.check_accessibility()
+    tab.page.get_by_role("link", name="till-bank", exact=True).click()
+    expect(tab.page.locator(".centre")).to_contain_text("external destination behind the gateway till-out")
+    tab.open(agent, "dc1/services/till-api/topology")
+    expect(tab.page.locator(".centre")).to_contain_text("API gateway")
+    expect(tab.page.locator(".upstreams li")).to_have_text([re.compile("till.*Allowed.*1 instance")])

@@ -274,7 +274,10 @@ class EndpointHealth(Record, frozen=True, kw_only=True):
 
 
 class Neighbour(Record, frozen=True, kw_only=True):
-    """Caller or upstream of a service. The name `*` stands for all others. `kind` is empty, ingress-gateway or prepared_query.
+    """Caller or upstream of a service. The name `*` stands for all others.
+
+    `kind` is empty, ingress-gateway, api-gateway, destination or prepared_query. `mesh_gateway` is the mode of a connection
+    through mesh gateways. `healthy_gateways` counts those that are not critical in each datacenter on its way, if known.
 
     `is_used`: a proxy or gateway has the connection, and not only an intention names it. `via` is the upstream whose discovery
     chain leads to the destination, if it has a different name. `gateway` is the terminating gateway of an upstream. `status` is
@@ -291,13 +294,15 @@ class Neighbour(Record, frozen=True, kw_only=True):
     status: str = always(lambda: PASSING)
     decision: Decision | None = None
     health: EndpointHealth | None = None
+    mesh_gateway: str = ""
+    healthy_gateways: dict[str, int] | None = None
 
 
 class Topology(Record, frozen=True, kw_only=True):
     """Neighbours of a service, problems first. The totals include those beyond the limit of a reply.
 
-    `is_enabled`: the mesh is. `is_filtered`: the rules of the token could hide a neighbour. `kind` is that of the service's
-    gateway entry. `proxies` includes native instances. `gateway` is the terminating gateway of the service.
+    `is_enabled`: the mesh is. `is_filtered`: the rules of the token could hide a neighbour. `kind` is that of a gateway, or
+    destination. `proxies` includes native instances. `gateway` is the terminating gateway of the service.
     """
 
     is_enabled: bool = always(bool)

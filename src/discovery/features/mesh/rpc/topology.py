@@ -1,5 +1,6 @@
 """Neighbours of a service in the mesh: its callers and the services that it calls, with the decisions of the intentions."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -8,19 +9,23 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
-from discovery.acl.permissions import INTENTION, NODE, SERVICE, Access
+from discovery.acl.permissions import INTENTION, MESH, NODE, SERVICE, Access
 from discovery.features.mesh import schema
 from discovery.features.mesh.schema import Decision, EndpointHealth, Intention, Neighbour
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import DestinationRules
+from discovery.model import methods
 from discovery.model.config_entries import WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
-from discovery.model.gateway_services import INGRESS, TERMINATING, list_gateway_services
+from discovery.model.errors import DiscoveryError
+from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.identifiers import fold
-from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, NodeService, Upstream
+from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
+from discovery.model.requests import ServiceDumpRequest
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
+from discovery.state.central_settings import CentralSettings
 from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN, related_services
 from discovery.tasks import Pauses, in_batches
 
@@ -29,6 +34,10 @@ MAX_NEIGHBOURS: Final = 500
 _MAX_OUTPUT: Final = 512
 _NAMESPACE: Final = "default"
 _PREPARED_QUERY: Final = "prepared_query"
+_API_GATEWAY: Final = "api-gateway"
+_MESH_GATEWAY: Final = "mesh-gateway"
+_GATEWAY_READ_SECONDS: Final = 1.0
+_NO_MODE: Final = MeshGateway()
 _URGENCY: Final = {CRITICAL: 0, WARNING: 1, PASSING: 2}
 
 
@@ -42,7 +51,7 @@ async def _read(server: ServerContext, request: schema.TopologyRequest) -> schem
     # In the middle of a replay, a stale read would miss denials.
     await server.replica.finish_replay()
     authorizer = (await server.identities.resolve(request.token)).authorizer
-    topology = await _TopologyReader(server, authorizer, request.name).read()
+    topology = await _TopologyReader(server, authorizer, request).read()
     return server.build_reply(schema.IndexedTopology, request, server.store.index or 1, topology=topology)
 
 
@@ -58,8 +67,9 @@ class _Target(NamedTuple):
 class _TopologyReader:
     """One read with pauses. The store may change during them, so the result is not that of a single index."""
 
-    def __init__(self, server: ServerContext, authorizer: Authorizer, name: str) -> None:
-        self._server, self._authorizer, self._name = server, authorizer, name
+    def __init__(self, server: ServerContext, authorizer: Authorizer, request: schema.TopologyRequest) -> None:
+        self._server, self._authorizer, self._name, self._token = server, authorizer, request.name, request.token
+        self._reads = server.store.catalog_reads
         self._catalog, self._entries = server.store.catalog, server.store.config_entries
         self._intentions = server.store.feature(MeshState).intentions
         self._allows_by_default = server.options.access.connects_by_default(authorizer)
@@ -68,13 +78,14 @@ class _TopologyReader:
     async def read(self) -> schema.Topology:
         proxies = await self._list_instances(self._catalog.services.by_connect_name[fold(self._name)])
         is_transparent = any(map(self._is_transparent, {service.proxy.mode for service in proxies.values()}))
-        callers = await self._list_callers()
+        api_gateways = [name for kind, name in self._entries.table.rows if kind == _API_GATEWAY]
+        callers = await self._list_callers(api_gateways)
         upstreams = await self._list_upstreams(proxies.values(), is_transparent=is_transparent)
         return schema.Topology(
             is_enabled=self._server.agent_options.connect.enabled,
-            is_filtered=not all(self._authorizer.allows_all(each, Access.READ) for each in (SERVICE, NODE, INTENTION)),
+            is_filtered=not self._sees_all(SERVICE, NODE, INTENTION) or bool(api_gateways and not self._may_read(MESH, "")),
             is_transparent=is_transparent,
-            kind=next((kind for kind in (INGRESS, TERMINATING) if self._find_entry(kind, self._name)), ""),
+            kind=self._find_kind(),
             proxies=len(proxies),
             gateway=self._find_gateway(self._name),
             callers=_select_first(callers),
@@ -83,10 +94,22 @@ class _TopologyReader:
             total_upstreams=len(upstreams),
         )
 
+    def _find_kind(self) -> str:
+        instance = self._catalog.services.any_instance(fold(self._name))
+        if instance and instance.kind == _MESH_GATEWAY and self._may_read(SERVICE, instance.service):
+            return _MESH_GATEWAY
+        kinds = (kind for kind in (INGRESS, TERMINATING, _API_GATEWAY) if self._find_entry(kind, self._name))
+        return next(kinds, DESTINATION_KIND if self._is_destination(self._name) else "")
+
     # --- Callers ------------------------------------------------------------------------------------------------------
 
-    async def _list_callers(self) -> list[Neighbour]:
+    async def _list_callers(self, api_gateways: Iterable[str]) -> list[Neighbour]:
         found: dict[_Target, Neighbour] = {}
+        routed: dict[str, list[str]] = {}
+        for gateway in api_gateways:
+            await self._pause()
+            for name in self._list_routed(gateway):
+                routed.setdefault(fold(name), []).append(self._entries.table.rows[_API_GATEWAY, gateway]["Name"])
         for upstream in await self._list_names_leading_here():
             for key in tuple(self._catalog.services.by_upstream[fold(upstream)]):
                 await self._pause()
@@ -95,11 +118,12 @@ class _TopologyReader:
                     continue
                 if any(fold(each.destination_name) == fold(upstream) and self._leads_here(each) for each in _upstreams(proxy)):
                     found[_Target(name)] = self._use(_Target(name), upstream, self._name)
+            gateways = dict.fromkeys(routed.get(fold(upstream), ()), _API_GATEWAY)
             for gateway in {*self._entries.gateways_of(INGRESS, fold(upstream)), *self._entries.gateways_of(INGRESS, WILDCARD)}:
-                entry = self._find_entry(INGRESS, gateway)
-                if entry and self._exposes(entry, upstream) and self._leads_here(Upstream(destination_name=upstream)):
-                    caller = replace(self._use(_Target(entry["Name"]), upstream, self._name), kind=INGRESS)
-                    found.setdefault(_Target(caller.name), caller)
+                if (entry := self._find_entry(INGRESS, gateway)) and self._exposes(entry, upstream):
+                    gateways[entry["Name"]] = INGRESS
+            for gateway, kind in gateways.items() if gateways and self._leads_here(Upstream(destination_name=upstream)) else ():
+                found.setdefault(_Target(gateway), replace(self._use(_Target(gateway), upstream, self._name), kind=kind))
         rules = self._intentions.find_rules((_NAMESPACE, self._name))
         for intention in rules.intentions:
             await self._pause()
@@ -140,16 +164,17 @@ class _TopologyReader:
 
     async def _list_upstreams(self, proxies: Iterable[NodeService], *, is_transparent: bool) -> list[Neighbour]:
         declared = {_identify(upstream): upstream for upstream in self._list_gateway_upstreams()}
+        settings = CentralSettings(self._entries)
         for proxy in proxies:
             await self._pause()
-            declared.update((_identify(upstream), upstream) for upstream in _upstreams(proxy))
+            declared.update((_identify(upstream), upstream) for upstream in _upstreams(settings.merge(proxy)))
         found: dict[_Target, Neighbour] = {}
         for upstream in declared.values():
             await self._pause()
             name = upstream.destination_name
             for target in self._resolve(upstream) if name == WILDCARD or self._may_read(SERVICE, name) else ():
                 if target not in found or target.name == name:
-                    found[target] = self._use(target, name, target.name)
+                    found[target] = replace(self._use(target, name, target.name), mesh_gateway=self._find_mode(upstream, target))
         for intention in self._intentions.list_from(self._name):
             await self._pause()
             if self._sees(intention, self._name, name := intention.destination_name):
@@ -159,13 +184,53 @@ class _TopologyReader:
         if is_transparent:
             found.setdefault(_Target(WILDCARD), Neighbour(name=WILDCARD))
         visible = [each for each in found.values() if each.name == WILDCARD or self._may_read(SERVICE, each.name)]
-        return [_add_status(await self._describe_upstream(each)) for each in visible]
+        described = [await self._describe_upstream(each) for each in visible]
+        return list(map(_add_status, await self._add_mesh_gateways(described)))
 
     def _list_gateway_upstreams(self) -> Iterator[Upstream]:
         for kind in (INGRESS, TERMINATING):
             if entry := self._find_entry(kind, self._name):
                 listed = (service for part in entry.get("Listeners") or [entry] for service in part.get("Services") or ())
                 yield from (Upstream(destination_name=service["Name"]) for service in listed)
+        yield from (Upstream(destination_name=name) for name in self._list_routed(self._name))
+
+    def _find_mode(self, upstream: Upstream, target: _Target) -> str:
+        """Return local or remote if the connection to a target passes mesh gateways, and else an empty text."""
+        if not target.datacenter or target.peer or target.is_query:
+            return ""
+        targets = self._compile(upstream.destination_name, upstream.datacenter, upstream.mesh_gateway).targets.values()
+        modes = (
+            each.mesh_gateway.mode for each in targets if (each.service, each.datacenter) == (target.name, target.datacenter)
+        )
+        return next((mode for mode in modes if mode in ("local", "remote")), "")
+
+    async def _add_mesh_gateways(self, upstreams: list[Neighbour]) -> list[Neighbour]:
+        """Add the numbers of healthy mesh gateways. In the mode local, a connection passes those of both datacenters."""
+
+        def list_datacenters(upstream: Neighbour) -> list[str]:
+            own = self._server.options.datacenter
+            return {"local": [own, upstream.datacenter], "remote": [upstream.datacenter]}.get(upstream.mesh_gateway, [])
+
+        names = sorted({name for upstream in upstreams for name in list_datacenters(upstream)})
+        counts = dict(zip(names, await asyncio.gather(*map(self._count_mesh_gateways, names)), strict=True))
+        known = {name: count for name, count in counts.items() if count is not None}
+        return [
+            replace(each, healthy_gateways={name: known[name] for name in list_datacenters(each) if name in known} or None)
+            for each in upstreams
+        ]
+
+    async def _count_mesh_gateways(self, datacenter: str) -> int | None:
+        """Return the number of gateways that are not critical. None: there is no reply, or the token could miss all of them."""
+        request = ServiceDumpRequest(
+            datacenter=datacenter, token=self._token, allow_stale=True, service_kind=_MESH_GATEWAY, use_service_kind=True
+        )
+        try:
+            async with asyncio.timeout(_GATEWAY_READ_SECONDS):
+                reply = await self._server.dispatcher.call(methods.INTERNAL_SERVICE_DUMP, request)
+        except (DiscoveryError, TimeoutError):
+            return None
+        count = sum(all(check.status != CRITICAL for check in each.checks) for each in reply.nodes)
+        return count if count or (self._sees_all(SERVICE, NODE) and not reply.results_filtered_by_acls) else None
 
     async def _describe_upstream(self, upstream: Neighbour) -> Neighbour:
         await self._pause()
@@ -178,7 +243,8 @@ class _TopologyReader:
         if upstream.datacenter or name == WILDCARD:
             return upstream
         gateway = self._find_gateway(name)
-        return replace(upstream, gateway=gateway, health=await self._read_health(name, gateway))
+        kind = DESTINATION_KIND if self._is_destination(name) else ""
+        return replace(upstream, kind=kind, gateway=gateway, health=await self._read_health(name, gateway))
 
     async def _read_health(self, name: str, gateway: str) -> EndpointHealth | None:
         """Return the health of the instances that accept connections for a service. None: the token may read too few of them."""
@@ -190,6 +256,8 @@ class _TopologyReader:
         # One working instance of a gateway reaches all instances behind it.
         if gateway and keys and _find_state(best := max(checks, key=_rank_check)) != CRITICAL:
             checks = [min(check, best, key=_rank_check) for check in await self._list_worst_checks(services.by_name[fold(name)])]
+            if self._is_destination(name):
+                checks = [best]
             if not checks:
                 return None
         counts = Counter(map(_find_state, checks))
@@ -227,8 +295,18 @@ class _TopologyReader:
         local = self._server.options.datacenter
         return [each._replace(datacenter="") if each.datacenter == local else each for each in targets]
 
-    def _compile(self, name: str, datacenter: str) -> Chain:
-        return self._entries.chain(name, datacenter or self._server.options.datacenter, ChainOverrides(), NO_TRUST_DOMAIN).value
+    def _compile(self, name: str, datacenter: str, mode: MeshGateway = _NO_MODE) -> Chain:
+        overrides = ChainOverrides(override_mesh_gateway=mode)
+        return self._entries.chain(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
+
+    def _list_routed(self, gateway: str) -> list[str]:
+        """Return the services of the routes that are bound to an API gateway. Routes need `mesh:read`."""
+        if not (self._find_entry(_API_GATEWAY, gateway) and self._may_read(MESH, "")):
+            return []
+        return list((self._entries.get("bound-api-gateway", gateway).value or {}).get("Services") or ())
+
+    def _is_destination(self, name: str) -> bool:
+        return self._reads.find_linked_kind(fold(name)) == DESTINATION_KIND and bool(self._find_entry("service-defaults", name))
 
     @staticmethod
     def _use(target: _Target, upstream: str, destination: str) -> Neighbour:
@@ -264,7 +342,8 @@ class _TopologyReader:
         """Return the terminating gateway of a service without proxies, or an empty text."""
         if self._catalog.services.by_connect_name[fold(name)] or self._find_entry(TERMINATING, name):
             return ""
-        linked = (gateway for each in (fold(name), WILDCARD) for gateway in self._entries.gateways_of(TERMINATING, each))
+        entries = (fold(name), WILDCARD) if self._reads.matches_wildcard(TERMINATING, fold(name)) else (fold(name),)
+        linked = (gateway for each in entries for gateway in self._entries.gateways_of(TERMINATING, each))
         names = (self._entries.table.rows[TERMINATING, gateway]["Name"] for gateway in linked)
         return next((gateway for gateway in names if self._may_read(SERVICE, gateway)), "")
 
@@ -288,6 +367,9 @@ class _TopologyReader:
 
     def _may_read(self, resource: str, name: str) -> bool:
         return self._authorizer.allows(resource, Access.READ, name)
+
+    def _sees_all(self, *resources: str) -> bool:
+        return all(self._authorizer.allows_all(each, Access.READ) for each in resources)
 
     async def _pause(self) -> None:
         await self._pauses.pause_if_due()
@@ -321,6 +403,8 @@ def _add_status(neighbour: Neighbour) -> Neighbour:
     decision, health = neighbour.decision, neighbour.health
     if not neighbour.is_used or neighbour.name == WILDCARD:
         return neighbour
+    if 0 in (neighbour.healthy_gateways or {}).values():
+        return replace(neighbour, status=CRITICAL)
     if (decision and decision.action == "deny") or (health and (health.critical or not health.passing + health.warning)):
         return replace(neighbour, status=CRITICAL)
     return replace(neighbour, status=WARNING) if health and health.warning else neighbour

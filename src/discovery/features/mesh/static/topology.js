@@ -14,6 +14,9 @@ const FIRST_ROWS = 12;
 const KINDS = {
   "ingress-gateway": "ingress gateway",
   "terminating-gateway": "terminating gateway",
+  "api-gateway": "API gateway",
+  "mesh-gateway": "mesh gateway",
+  destination: "external destination",
   prepared_query: "prepared query",
 };
 
@@ -22,15 +25,18 @@ const isDenied = (neighbour) => neighbour.Decision?.Action === "deny";
 const isBlocked = (neighbour) => isDenied(neighbour) && neighbour.Status === "critical";
 const countInstances = ({ Passing, Warning, Critical }) => Passing + Warning + Critical;
 const isFailing = ({ IsUsed, Health }) => IsUsed && Health && (Health.Critical > 0 || !countInstances(Health));
+const lacksGateway = ({ HealthyGateways = {} }) => Object.values(HealthyGateways).includes(0);
 const nameAll = (neighbours) => listNames(neighbours.map((neighbour) => neighbour.Name));
 
 function Summary({ name, topology: { Callers, Upstreams, Proxies, Kind, Gateway } }) {
   const [callers, denied, failing] = [Callers.filter(isBlocked), Upstreams.filter(isBlocked), Upstreams.filter(isFailing)];
+  const unreachable = Upstreams.filter(lacksGateway);
   const problems = [
     callers.length && `${nameAll(callers)} may not call ${name}.`,
     denied.length && `${name} may not call ${nameAll(denied)}.`,
     failing.length === 1 && `The upstream ${nameAll(failing)} is critical.`,
     failing.length > 1 && `The upstreams ${nameAll(failing)} are critical.`,
+    unreachable.length && `No healthy mesh gateway leads to ${nameAll(unreachable)}.`,
   ].filter(Boolean);
   const calm = Proxies || Kind || Gateway ? "No connection shown here has a problem." : `There is no proxy of ${name} to show.`;
   const hasWarning = Upstreams.some((upstream) => upstream.Status === "warning");
@@ -50,12 +56,19 @@ function Decision({ neighbour, source, destination }) {
     </a>`;
 }
 
-function describeHealth({ Health: health, IsUsed }) {
+function describeHealth({ Health: health, IsUsed, Kind, Gateway }) {
   const total = countInstances(health);
+  if (!total && Kind === "destination")
+    return html`<span class=${IsUsed ? "critical bold" : ""}>${Gateway ? "which has no instance" : "no gateway"}</span>`;
+  if (!health.Problem && Kind === "destination") return "";
   if (!total) return html`<span class=${IsUsed ? "critical bold" : ""}>no instance in the mesh</span>`;
   if (!health.Problem) return count(total, "instance");
   const [state, affected] = health.Critical ? ["critical", health.Critical] : ["warning", health.Warning];
   return html`<b class=${state}>${number(affected)} of ${number(total)}</b> ${state}: ${shortReason(health.Problem)}`;
+}
+
+function describeGateways([datacenter, healthy]) {
+  return healthy ? `${number(healthy)} healthy in ${datacenter}` : html`<b class="critical">none healthy in ${datacenter}</b>`;
 }
 
 function listRemarks(neighbour) {
@@ -65,6 +78,8 @@ function listRemarks(neighbour) {
     neighbour.Peer && `of the peer ${neighbour.Peer}`,
     neighbour.Via && `routed from ${neighbour.Via}`,
     neighbour.Gateway && `through the gateway ${neighbour.Gateway}`,
+    neighbour.MeshGateway && `through mesh gateways (mode ${neighbour.MeshGateway})`,
+    ...Object.entries(neighbour.HealthyGateways ?? {}).map(describeGateways),
     !neighbour.IsUsed && !isOthers(neighbour) && "intention only",
     neighbour.Health && describeHealth(neighbour),
   ].filter(Boolean);
@@ -113,7 +128,7 @@ function Side({ id, title, neighbours, total, params, toEnds, children }) {
 }
 
 function describeService({ Kind, Proxies, Gateway, IsTransparent }) {
-  if (Gateway) return `behind the gateway ${Gateway}`;
+  if (Gateway) return `${Kind === "destination" ? `${KINDS[Kind]} ` : ""}behind the gateway ${Gateway}`;
   return KINDS[Kind] ?? `${count(Proxies, "proxy", "proxies")}${IsTransparent ? ", transparent" : ""}`;
 }
 

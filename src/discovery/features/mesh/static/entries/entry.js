@@ -2,7 +2,7 @@
 import { confirmAction } from "../../../ui/static/actions/confirm.js";
 import { Actions, Button } from "../../../ui/static/components/actions.js";
 import { copy } from "../../../ui/static/components/dialog.js";
-import { Headline, Loaded } from "../../../ui/static/components/page.js";
+import { Headline, Loaded, Shape } from "../../../ui/static/components/page.js";
 import { path, usePoll } from "../../../ui/static/core/api.js";
 import { html, useState } from "../../../ui/static/core/html.js";
 import { confirmDiscard, link, navigate, setParams, unsavedPage } from "../../../ui/static/core/router.js";
@@ -31,6 +31,15 @@ async function confirmDeletion(entry) {
   });
 }
 
+const PROBLEMS = { Accepted: "Not accepted", Bound: "Not bound", Conflicted: "Conflict", ResolvedRefs: "Missing certificate" };
+
+/** A condition of a gateway or route that does not hold. The servers compute it, so it is not a part of the text. */
+function Problem({ condition: { Type, Reason, Message, Resource } }) {
+  const place = [Resource?.Name && `gateway ${Resource.Name}`, Resource?.SectionName && `listener ${Resource.SectionName}`];
+  const title = [PROBLEMS[Type] ?? Reason, ...place].filter(Boolean).join(", ");
+  return html`<div class="notice"><${Shape} state="critical" /><p><b>${title}:</b> ${Message}</p></div>`;
+}
+
 function EntryView({ entry, reload }) {
   const { Kind, Name, text } = entry;
   const [isEditing, setEditing] = useState(false);
@@ -56,6 +65,7 @@ function EntryView({ entry, reload }) {
       ${Kind.startsWith("service-") && Name !== "*" && html` <a href=${link("services", Name, "routing")}>Open its routing</a>`}
     <//>
     <section class="value entry" aria-label="Entry">
+      ${entry.problems.map((condition) => html`<${Problem} condition=${condition} />`)}
       ${isEditing ? html`<${EntryEditor} entry=${entry} onClose=${close} />` : text && html`<${Lines} lines=${lines} />`}
     </section>`;
 }

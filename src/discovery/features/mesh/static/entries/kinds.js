@@ -41,14 +41,26 @@ export const KINDS = new Map(
       purpose: "Lets the mesh reach services without a proxy.",
       fields: { Services: [{ Name: "legacy" }] },
     },
-    "api-gateway": { fields: { Listeners: [{ Name: "http", Port: 8080, Protocol: "http" }] } },
-    "http-route": { fields: { Parents: PARENTS, Rules: [{ Services: [{ Name: "web" }] }] } },
-    "tcp-route": { fields: { Parents: PARENTS, Services: [{ Name: "db" }] } },
+    "api-gateway": {
+      purpose: "Opens listeners for clients outside the mesh. Routes connect them to services.",
+      fields: { Listeners: [{ Name: "http", Port: 8080, Protocol: "http" }] },
+    },
+    "http-route": {
+      purpose: "Sends requests from an API gateway to services, by host, path or header.",
+      fields: { Parents: PARENTS, Rules: [{ Services: [{ Name: "web" }] }] },
+    },
+    "tcp-route": {
+      purpose: "Sends the connections of an API gateway's listener to a service.",
+      fields: { Parents: PARENTS, Services: [{ Name: "db" }] },
+    },
     "inline-certificate": {
-      purpose: "Is only stored. The servers never show the private key, so each write must contain it again.",
+      purpose: "Secures listeners of API gateways. The servers never show the private key, so each write must contain it again.",
       fields: { Certificate: "-----BEGIN CERTIFICATE-----\n…", PrivateKey: "…" },
     },
-    "file-system-certificate": { fields: { Certificate: "/etc/tls/cert.pem", PrivateKey: "/etc/tls/key.pem" } },
+    "file-system-certificate": {
+      purpose: "Names the files of a certificate on the machines of an API gateway.",
+      fields: { Certificate: "/etc/tls/cert.pem", PrivateKey: "/etc/tls/key.pem" },
+    },
     "jwt-provider": { fields: { JSONWebKeySet: { Remote: { URI: "https://login.example.com/jwks.json" } } } },
     "exported-services": { fixedName: "default", fields: { Services: [{ Name: "web", Consumers: [{ Peer: "other" }] }] } },
     "sameness-group": { fields: { Members: [{ Partition: "default" }] } },

@@ -4,19 +4,23 @@ import { path, request, send } from "../../../ui/static/core/api.js";
 import { link } from "../../../ui/static/core/router.js";
 import { formatJson } from "../../../ui/static/keys/values.js";
 
-const COMPUTED_FIELD = /,\n {2}"(CreateIndex|ModifyIndex|Hash)": \d+/g;
+const COMPUTED_FIELD = /,\n {2}"(CreateIndex|ModifyIndex|Hash)": \d+|,\n {2}"Status": \{(\n[^]*?\n {2})?\}/g;
+
+/** Return whether a condition in the `Status` of a gateway or route reports a problem. */
+const isProblem = ({ Type, Status }) => Status === (Type === "Conflicted" ? "True" : "False");
 
 const toBytes = (text) => new TextEncoder().encode(text);
 
 export const entryLink = ({ Kind, Name }) => link("config", Kind, Name);
 
-/** Return `text` and `index` of an entry. If it does not exist, they are empty and 0. */
+/** Return `text`, `index` and `problems` of an entry. If it does not exist, they are empty and 0. */
 export async function readEntry({ Kind, Name }, options) {
   // The browser would log the status 404 of a missing entry as an error.
   const names = await request("GET", path`config-entries?name=${Name}`, options);
-  if (!names.data.some((entry) => entry.Kind === Kind)) return { text: "", index: 0 };
+  if (!names.data.some((entry) => entry.Kind === Kind)) return { text: "", index: 0, problems: [] };
   const { data, text } = await request("GET", path`config/${Kind}/${Name}`, options);
-  return { text: formatJson(text).replace(COMPUTED_FIELD, ""), index: data.ModifyIndex };
+  const problems = (data.Status?.Conditions ?? []).filter(isProblem);
+  return { text: formatJson(text).replace(COMPUTED_FIELD, ""), index: data.ModifyIndex, problems };
 }
 
 /**
