@@ -75,6 +75,7 @@ nav:
           - config-entries.md
           - envoy.md
           - gateways.md
+          - transparent-proxy.md
           - vault.md
       - Other interfaces:
           - ui.md

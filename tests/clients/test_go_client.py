@@ -23,7 +23,6 @@ EXPECTED_FAILURES = {
         "TestAPI_Peering_GenerateToken_Read_Establish_Delete": NO_PEERING,
         "TestAPI_Peering_List": NO_PEERING,
         "TestAPI_RawV2ExportedServices": NO_PEERING,
-        "TestAPI_Internal_AssignServiceVirtualIP": "virtual IPs, which only transparent proxies use, are not implemented",
         "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
     },
     "github.com/hashicorp/consul/api/watch": {},

@@ -73,6 +73,8 @@ class Normalizer:
             self.replace(bounded(values[name]), f"<{name}>")
             self.replace(bounded(values["r" + name]), f"<r{name}>")
             self.replace(re.escape(values["x" + name]), f"<x{name}>")
+        # Consul uses a released virtual IP again at once, so its recordings always have the first one.
+        self.replace(r"\b240\.0\.\d+\.\d+\b", "240.0.0.1")
         if values.get("master"):
             self.replace(re.escape(values["master"]), "<master>")
         if server.node_id:

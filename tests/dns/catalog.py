@@ -33,6 +33,7 @@ from discovery.model.requests import (
     PreparedQueryExecuteResponse,
     ServiceSpecificRequest,
 )
+from discovery.model.virtual_ips import IndexedVirtualIps
 
 
 class FakeWatch:
@@ -164,6 +165,9 @@ class FakeCatalog:
         if watch is not None:
             self.watches.append(watch)
         return WatchedReply(reply, watch)
+
+    def _internal_virtualip(self, _request: object) -> IndexedVirtualIps:
+        return IndexedVirtualIps()
 
     async def _block(self, seconds: float) -> None:
         self.blocked_queries += 1

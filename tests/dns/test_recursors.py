@@ -198,7 +198,7 @@ async def test_reverse_lookup_is_forwarded_if_address_is_unknown() -> None:
 
 async def test_names_within_zones_are_never_forwarded() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server, alt_domain="alt.example") as client:
-        for name in ("nope.service.consul", "foo.consul", "nope.node.alt.example", "web.virtual.consul"):
+        for name in ("nope.service.consul", "foo.consul", "nope.node.alt.example", "web.virtual.dc9.consul"):
             response = await client.query(name)
             assert (response.rcode, len(response.authority)) == ("NXDOMAIN", 1)
             assert response.flags == {"QR", "AA", "RD", "RA"}

@@ -161,7 +161,6 @@ async def test_response_contains_expected_records(
         ("critsvc.service.consul", "A"),
         ("web.connect.consul", "A"),
         ("web.ingress.consul", "A"),
-        ("web.virtual.consul", "A"),
         ("_web._tcp.query.consul", "SRV"),
         ("nope.query.consul", "A"),
         ("webq.query.dc9.consul", "A"),
@@ -191,6 +190,7 @@ async def test_unknown_name_is_nxdomain(client: Client, name: str, record_type: 
         ("v4on6.service.consul", "AAAA"),
         ("svc4.service.consul", "AAAA"),
         ("0a0102.addr.consul", "A"),
+        ("web.virtual.consul", "A"),
     ],
 )
 async def test_name_without_record_of_type_is_empty(client: Client, name: str, record_type: str) -> None:

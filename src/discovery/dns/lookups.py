@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import is_refusal
 from discovery.model import methods
+from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
 from discovery.model.duration import Duration, InvalidDuration
@@ -35,6 +36,7 @@ from discovery.model.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
+from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.tasks import in_batches, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -71,6 +73,7 @@ from .names import (
     PreparedQueryLookup,
     ReverseLookup,
     ServiceLookup,
+    VirtualLookup,
     ZoneApex,
     Zones,
     classify,
@@ -200,6 +203,8 @@ class Resolver:
                 return await self._resolve_service(query, lookup, client)
             case NodeLookup():
                 return await self._resolve_node(query, lookup)
+            case VirtualLookup():
+                return await self._resolve_virtual_ip(query, lookup)
             case PreparedQueryLookup():
                 return await self._resolve_prepared_query(query, lookup, client)
             case ReverseLookup():
@@ -267,6 +272,19 @@ class Resolver:
             return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
         record_set = build_node_records(query, node, self._view(query, lookup.datacenter), self._options)
         return LookupResult(record_set, watch, valid_seconds)
+
+    async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
+        """Return the address, or no records. As in Consul, an unknown name is not NXDOMAIN."""
+        request = ServiceSpecificRequest(service_name=lookup.service, **self._query_options(lookup.datacenter))
+        try:
+            reply, watch, valid_seconds = await self._read(INTERNAL_VIRTUAL_IP, request)
+        except DiscoveryError as error:
+            if not is_unavailable(error):
+                raise
+            return LookupResult(NO_DATA)
+        addresses = [pack_address(each.address) for each in reply.services] if query.type in (A, ANY) else []
+        records = [address_record(query.name, address, to_ttl(self._options.node_ttl)) for address in addresses]
+        return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, client: str) -> LookupResult:
         instances, watch, valid_seconds = await self._read_healthy_instances(lookup)

@@ -36,6 +36,13 @@ class ServiceLookup(msgspec.Struct, frozen=True):
     port_name: str = ""
 
 
+class VirtualLookup(msgspec.Struct, frozen=True):
+    """Virtual IP of a service."""
+
+    service: str
+    datacenter: str = ""
+
+
 class PreparedQueryLookup(msgspec.Struct, frozen=True):
     """Prepared query, by name or id."""
 
@@ -87,6 +94,7 @@ class OutOfZone(msgspec.Struct, frozen=True):
 Lookup = (
     NodeLookup
     | ServiceLookup
+    | VirtualLookup
     | PreparedQueryLookup
     | AddressLookup
     | ReverseLookup
@@ -97,7 +105,7 @@ Lookup = (
     | OutOfZone
 )
 
-_KEYWORDS: Final = (b"service", b"connect", b"ingress", b"node", b"query", b"addr")
+_KEYWORDS: Final = (b"service", b"connect", b"ingress", b"virtual", b"node", b"query", b"addr")
 _NO_TAG_FILTER: Final = "tcp"
 _LOCALITY_DEFAULTS: Final = {b"dc": b"", b"ns": b"default", b"ap": b"default"}
 _IPV4_REVERSE: Final = (b"in-addr", b"arpa")
@@ -158,6 +166,8 @@ def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
     match keyword:
         case b"node":
             return NodeLookup(".".join(labels), datacenter)
+        case b"virtual":
+            return VirtualLookup(".".join(labels), datacenter)
         case b"query":
             if len(labels) > 1 and labels[0].startswith("_") and labels[-1].startswith("_"):
                 return PreparedQueryLookup(".".join(labels[:-1])[1:], datacenter)

@@ -21,11 +21,12 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, QueryMeta, QueryOptions
+from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.tasks import Pacing, cancel_task, follow, start_task
 
 from .interfaces import Catalog, CatalogReply, QueryT
 
-CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES})
+CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES, INTERNAL_VIRTUAL_IP})
 REPEAT_SECONDS: Final = 1.0
 """Maximum time between two equal lookups after which the reply is cached."""
 IDLE_SECONDS: Final = 10.0

@@ -21,7 +21,19 @@ from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
 from .interfaces import Catalog, DnsDelegate, Send
 from .lookups import LookupResult, Resolver
-from .names import AliasLookup, Lookup, NoData, NodeLookup, OutOfZone, ReverseLookup, ServiceLookup, ZoneApex, Zones, classify
+from .names import (
+    AliasLookup,
+    Lookup,
+    NoData,
+    NodeLookup,
+    OutOfZone,
+    ReverseLookup,
+    ServiceLookup,
+    VirtualLookup,
+    ZoneApex,
+    Zones,
+    classify,
+)
 from .options import DnsOptions, to_ttl
 from .recursor import NoResponse, Recursors
 from .refresh_cache import RefreshCache
@@ -61,7 +73,7 @@ from .wire import (
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
-_CACHEABLE: Final = (NodeLookup, ServiceLookup, ZoneApex, NoData)
+_CACHEABLE: Final = (NodeLookup, ServiceLookup, VirtualLookup, ZoneApex, NoData)
 """Lookups whose response does not depend on the client. `AddressLookup` is missing, because it is faster than the cache."""
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096

@@ -31,6 +31,7 @@ from discovery.model.service_rules import (
     validate_ports,
     validate_weights,
 )
+from discovery.model.virtual_ips import without_virtual_ips
 
 from .settings import Settings
 
@@ -81,7 +82,7 @@ def find_port(spec: ServiceSpec) -> int:
 
 def create_node_service(spec: ServiceSpec) -> NodeService:
     """Return the service in the form in which the agent stores it and the catalog receives it (see `normalize_service`)."""
-    return NodeService(
+    service = NodeService(
         kind=spec.kind,
         id=spec.id or spec.name,
         service=spec.name,
@@ -99,6 +100,7 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
         proxy=_fill_upstream_types(spec.proxy or Proxy()),
         connect=Connect(native=spec.connect is not None and spec.connect.native),
     )
+    return without_virtual_ips(service)
 
 
 def _build_meta(spec: ServiceSpec) -> dict[str, str] | None:

@@ -30,6 +30,7 @@ from discovery.model.records import (
     NodeService,
     is_same_check,
 )
+from discovery.model.virtual_ips import without_virtual_ips
 
 from .entries import CheckEntry, ServiceEntry
 
@@ -156,7 +157,7 @@ def normalize_service(service: NodeService) -> NodeService:
         service,
         tags=service.tags or [],
         meta=service.meta or None,
-        tagged_addresses=service.tagged_addresses or None,
+        tagged_addresses=without_virtual_ips(service).tagged_addresses or None,
         weights=service.weights or DEFAULT_WEIGHTS,
         locally_registered_as_sidecar=False,
         create_index=0,

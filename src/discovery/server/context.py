@@ -68,6 +68,10 @@ class Protection(Protocol):
         """Return whether the Raft connections of a former server are refused."""
 
 
+async def _do_nothing() -> None:
+    """Return at once."""
+
+
 @dataclass(kw_only=True)
 class GroupContext:
     """Parts of one replica of a Raft group, and the functions that add RPC methods and tasks to it."""
@@ -89,6 +93,8 @@ class GroupContext:
     """Functions to call after each pass that applies log entries."""
     admit_write: Callable[[Iterable[DirEntry]], Awaitable[None]] | None = None
     """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
+    assign_virtual_ips: Callable[[], Awaitable[None]] = _do_nothing
+    """Waits until the services of the writes so far have their virtual IPs, if that is possible. The mesh sets it."""
 
     def add_read(
         self,

@@ -44,6 +44,7 @@ from .service_summaries import ServiceSummaries
 from .services import connect_name, fill_default_port, validate_meta, validate_service
 from .session import Sessions
 from .tables import Changes, Steps, Table, Topics, with_shared_index
+from .virtual_ips import VirtualIpTable
 
 NODES: Final = ("nodes",)
 SERVICES: Final = ("services",)
@@ -99,6 +100,7 @@ class Catalog:
         self.checks = CheckTable(changes)
         self.status_times: Table[Key, str] = Table(changes, is_large=True)
         """Time (RFC 3339) at which each check got its status. The checks do not contain it, because Consul's replies do not."""
+        self.virtual_ips = VirtualIpTable(changes, topics)
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
         """Health of all instances of a service, by folded name. An entry is removed when its service's topic changes."""
         self.summaries = ServiceSummaries(self.nodes, self.services, self.checks)
@@ -283,6 +285,10 @@ class Catalog:
         service = self.services.rows[key]
         self.services.remove(key)
         self._touch_changed_service(key[0], service)
+
+    def touch_service(self, key: Key) -> None:
+        """Touch the topics of an existing instance whose virtual IPs have changed."""
+        self._touch_changed_service(key[0], self.services.rows[key])
 
     def _touch_changed_service(self, node: str, *versions: NodeService) -> None:
         """Touch the topics of an instance that was added, changed or removed. `versions` has its old and new rows."""

@@ -68,6 +68,7 @@ class CatalogReads:
         self._nodes = catalog.nodes
         self._services = catalog.services
         self._checks = catalog.checks
+        self._show = catalog.virtual_ips.show
         self._topics = topics
         self._config_entries = config_entries
 
@@ -84,6 +85,9 @@ class CatalogReads:
     def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
         """Return a list from the rows of all nodes. `list_items` returns the items of one node."""
         return self._topics.read(map(list_items, self._catalog.node_rows.view().rows()), *topics)
+
+    def _show_rows(self, rows: NodeRows) -> NodeRows:
+        return NodeRows(rows.node, tuple(map(self._show, rows.services)), rows.checks, rows.status_times)
 
     def node_services(self, name_or_id: str) -> QueryResult[NodeServices | None]:
         node, topics = self._find_node(name_or_id)
@@ -111,7 +115,7 @@ class CatalogReads:
         return node, topics if node is None else (*topics, node_topic(fold(node.node)))
 
     def _list_node_services(self, node: Node) -> list[NodeService]:
-        return [self._services.rows[key] for key in self._services.by_node[fold(node.node)]]
+        return [self._show(self._services.rows[key]) for key in self._services.by_node[fold(node.node)]]
 
     def _list_node_checks(self, node: Node) -> list[HealthCheck]:
         return self._list_checks(self._checks.by_node[fold(node.node)])
@@ -126,7 +130,7 @@ class CatalogReads:
         return self._topics.read(found, node_topic(fold(name)), node_checks_topic(fold(name)))
 
     def node_dump(self) -> QueryResult[Chunks[NodeInfo]]:
-        return self._scan(lambda rows: [_build_node_info(rows)], NODES, SERVICES, CHECKS)
+        return self._scan(lambda rows: [_build_node_info(self._show_rows(rows))], NODES, SERVICES, CHECKS)
 
     # --- Services -----------------------------------------------------------------------------------------------------
 
@@ -163,7 +167,7 @@ class CatalogReads:
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
         wanted = () if connect else tags
         rows = (
-            build_service_node(self._nodes.rows[key[0]], service)
+            build_service_node(self._nodes.rows[key[0]], self._show(service))
             for key in self._filter_by_node_meta(keys, meta_filters)
             if has_tags((service := self._services.rows[key]).tags, wanted)
         )
@@ -245,7 +249,9 @@ class CatalogReads:
         nodes, services, checks, by_instance = self._nodes.rows, self._services.rows, self._checks.rows, self._checks.by_instance
         return [
             CheckServiceNode(
-                nodes[key[0]], services[key], [checks[check] for check in (*by_instance[(key[0], "")], *by_instance[key])]
+                nodes[key[0]],
+                self._show(services[key]),
+                [checks[check] for check in (*by_instance[(key[0], "")], *by_instance[key])],
             )
             for key in sorted(keys)
         ]
@@ -263,7 +269,9 @@ class CatalogReads:
         """Return the health of all instances of a service with thousands of them."""
         folded = fold(name)
         return self._scan(
-            lambda rows: [row for row in list_instances(rows, with_times=with_times) if fold(row.service.service) == folded],
+            lambda rows: [
+                row for row in list_instances(self._show_rows(rows), with_times=with_times) if fold(row.service.service) == folded
+            ],
             service_topic(folded),
         )
 
@@ -271,7 +279,7 @@ class CatalogReads:
         """Return all instances of a service with thousands of them, without their health."""
         folded, view = fold(name), self._catalog.node_rows.view()
         chunks = (
-            [build_service_node(rows.node, service)] if fold(service.service) == folded else []
+            [build_service_node(rows.node, self._show(service))] if fold(service.service) == folded else []
             for rows in view.rows()
             for service in rows.services
         )
@@ -284,7 +292,7 @@ class CatalogReads:
         """
 
         def list_items(rows: NodeRows) -> list[CheckServiceNode]:
-            instances = list_instances(rows, with_times=with_times)
+            instances = list_instances(self._show_rows(rows), with_times=with_times)
             return instances if kind is None else [row for row in instances if row.service.kind == kind]
 
         return self._scan(list_items, NODES, SERVICES, CHECKS)

@@ -22,6 +22,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.requests import Change, ChangesRequest
+from discovery.model.virtual_ips import without_virtual_ips
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_tables import Key, with_status_time
@@ -417,7 +418,7 @@ def to_change(record: ChangeRecord, kv: KVStore, catalog: Catalog) -> Change:
         service_id = service.id if service is not None else key[1]
         if service is None:
             return Change(index=index, kind=kind, node_name=node_name, id=service_id, deleted=True, service_name=former_service)
-        return Change(index=index, kind=kind, node_name=node_name, id=service_id, service=service)
+        return Change(index=index, kind=kind, node_name=node_name, id=service_id, service=without_virtual_ips(service))
     check = catalog.checks.rows.get(key)
     check_id = check.check_id if check is not None else key[1]
     if check is None:

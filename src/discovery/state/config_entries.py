@@ -124,7 +124,7 @@ class ConfigEntries:
     def _validate_gateway(self, key: tuple[str, str]) -> None:
         """Refuse an ingress gateway whose listener protocol differs from that of a service. Services may change later."""
         gateway = self.table.rows.get(key)
-        if gateway is None or key[0] not in (INGRESS_GATEWAY, TERMINATING_GATEWAY) or not list(_linked_services(gateway)):
+        if gateway is None or key[0] not in (INGRESS_GATEWAY, TERMINATING_GATEWAY) or not list(list_linked_services(gateway)):
             return
         for listener in gateway.get("Listeners") or ():
             for service in (service["Name"] for service in listener.get("Services") or ()):
@@ -182,7 +182,7 @@ class ConfigEntries:
     def gateways_of(self, kind: str, service: str) -> list[str]:
         """Return the names of the gateways of `kind` that are linked to `service` or to the wildcard. All names are folded."""
         entries = sorted((name, entry) for (other, name), entry in self.table.rows.items() if other == kind)
-        return [name for name, entry in entries if any(fold(given) == service for given in _linked_services(entry))]
+        return [name for name, entry in entries if any(fold(given) == service for given in list_linked_services(entry))]
 
     def load(self, rows: Iterable[ConfigEntry]) -> None:
         """Load entries. Raises `ValueError` if a field that all entries have is missing or has another type."""
@@ -200,7 +200,7 @@ def hide_private_key(entry: ConfigEntry) -> ConfigEntry:
     return {**shown, "PrivateKey": HIDDEN}
 
 
-def _linked_services(gateway: ConfigEntry) -> Iterable[str]:
+def list_linked_services(gateway: ConfigEntry) -> Iterable[str]:
     """Yield the names of the services of a gateway. An ingress gateway has a list of services for each listener."""
     for listener in gateway.get("Listeners") or () if gateway["Kind"] == INGRESS_GATEWAY else (gateway,):
         for service in listener.get("Services") or ():

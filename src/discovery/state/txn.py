@@ -206,7 +206,8 @@ class Txn(msgspec.Struct, frozen=True):
         given = op.service if op.verb == "get" else replace(op.service, id=op.service.id or op.service.service)
         existing = self.catalog.find_service(op.node, given.id)
         if op.verb == "get":
-            return [_require_found(existing, f'service "{given.id}" on node "{op.node}" doesn\'t exist')]
+            found = _require_found(existing, f'service "{given.id}" on node "{op.node}" doesn\'t exist')
+            return [self.catalog.virtual_ips.show(found)]
 
         def put(service: NodeService) -> NodeService:
             self.catalog.put_service(op.node, service)

@@ -8,7 +8,8 @@ from discovery.features.mesh import schema as mesh
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
-from tests.features.cases import CLUSTER_ID, Case, Filter
+from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
+from tests.features.cases import CLUSTER_ID, Case, Filter, FixedLog
 
 INTENTION: Final = mesh.Intention(source_name="web", destination_name="db", action="allow")
 INTERMEDIATE_REQUEST: Final = create_intermediate_request(create_key("ec", 256), f"{CLUSTER_ID}.consul")
@@ -37,6 +38,9 @@ ACCESS_CASES: Final = (
     Case(mesh.INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name="edge"), ("service:write:edge", "operator:read")),
     Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
     Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
+    Case(mesh.INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(), ("service:read:web",), "services"),
+    Case(INTERNAL_VIRTUAL_IP, r.ServiceSpecificRequest(service_name="web"), ("service:read:web",), "services"),
+    Case(mesh.INTERNAL_SET_VIRTUAL_IPS, mesh.ManualVirtualIpsRequest(service="web"), ("mesh:write",)),
     Case(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
     Case(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),
     Case(
@@ -68,6 +72,8 @@ FILTERS: Final = (
     Filter(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="service-b"), ("service",)),
     Filter(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
     Filter(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="other"), ("service",), is_reported=False),
+    Filter(mesh.INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(), ("service",)),
+    Filter(INTERNAL_VIRTUAL_IP, r.ServiceSpecificRequest(service_name="service-b"), ("service",)),
     Filter(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention",)),
     Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{other to service-b}"), ("intention",)),
     Filter(mesh.INTENTION_GET, mesh.IntentionQueryRequest(intention_id="{service-b to other}"), ("intention",)),
@@ -84,4 +90,17 @@ COMMAND_TAGS: Final = (
     ("CaSerial", 18),
     ("VaultCaChange", 20),
     ("ReplicationStart", 131),
+    ("VirtualIpChange", 133),
+)
+FIXED_LOGS: Final = (
+    FixedLog(
+        "virtual IPs",
+        [
+            [mesh.VirtualIpChange(0, 2, [VirtualIp("Web", "240.0.0.1"), VirtualIp("db", "240.0.0.2", gateways=("out",))], [])],
+            [mesh.VirtualIpChange(1, 2, [VirtualIp("Web", "240.0.0.1", ("10.0.0.1",))], ["db"])],
+            [mesh.VirtualIpChange(1, 3, [VirtualIp("late", "240.0.0.3")], [])],
+        ],
+        "212e49578cda364b8989ab5f02f03ffba77ed7081e30d433527b8f144ad15f84",
+        "8130f74a109cba382a2b089358460a725bdb15c46365ca5c606873213cdfb837",
+    ),
 )

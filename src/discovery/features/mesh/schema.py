@@ -3,6 +3,7 @@
 Field order and omitted fields are those of Consul's HTTP API, and the messages are those of Consul 1.8.7, as observed.
 """
 
+from ipaddress import IPv4Network
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -34,6 +35,9 @@ from discovery.model.requests import (
     Request,
 )
 from discovery.model.timestamp import Timestamp
+from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
+from discovery.model.virtual_ips import IndexedVirtualIps as IndexedVirtualIps
+from discovery.model.virtual_ips import ServiceVirtualIps as ServiceVirtualIps
 
 
 class CaRoot(Record, frozen=True, kw_only=True):
@@ -385,16 +389,37 @@ class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
     allowed: bool = always(bool)
 
 
-class ServiceVirtualIps(Record, frozen=True, kw_only=True):
-    """Virtual IP of a service, and the further addresses that an operator has given it."""
-
-    name: str = always(str)
-    address: str = always(str)
-    manual: list[str] = always(new_list)
+VIRTUAL_NETWORK: Final = IPv4Network("240.0.0.0/4")
+MAX_MANUAL_IPS: Final = 1024
+"""Number of manual addresses of one service."""
 
 
-class IndexedVirtualIps(QueryMeta, frozen=True, kw_only=True):
-    services: list[ServiceVirtualIps] = always(new_list)
+class ManualVirtualIpsRequest(Request, frozen=True, kw_only=True):
+    service: str = always(str)
+    addresses: list[str] = always(new_list)
+
+
+class ManualVirtualIpsResponse(Record, frozen=True, kw_only=True):
+    """`Found`: the service has a virtual IP. `UnassignedFrom`: the services that had one of the addresses before."""
+
+    found: bool = always(bool)
+    unassigned_from: list[UpstreamName] | None = always(null)
+
+
+class VirtualIpCursor(msgspec.Struct, frozen=True):
+    """`issued` counts the addresses that were ever assigned or skipped. `version` is the state index of the last change, or 0."""
+
+    issued: int = 0
+    version: int = 0
+
+
+class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
+    """Change of the virtual IPs at `version`. With version 0, `rows` replaces any table. `released` has folded names."""
+
+    version: int
+    issued: int
+    rows: list[VirtualIp]
+    released: list[str]
 
 
 class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
@@ -451,6 +476,8 @@ INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpec
 INTERNAL_API_GATEWAY: Final = Method("Internal.APIGateway", ConfigEntryQuery, IndexedConfigEntries)
 INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)
 INTERNAL_VIRTUAL_IPS: Final = Method("Internal.VirtualIPs", DCSpecificRequest, IndexedVirtualIps)
+INTERNAL_SET_VIRTUAL_IPS: Final = Method("Internal.SetVirtualIPs", ManualVirtualIpsRequest, ManualVirtualIpsResponse, write=True)
+INTERNAL_REPEAT_VIRTUAL_IPS: Final = Method("Internal.RepeatVirtualIPs", Request, Empty, write=True, servers_only=True)
 INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
 INTENTION_GET: Final = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
 INTENTION_LIST: Final = Method("Intention.List", DCSpecificRequest, IndexedIntentions)
@@ -479,7 +506,14 @@ ENTRY_REPLICATION: Final = Capability(
     sections=("replication_source",),
     disposable=True,
 )
-VIRTUAL_IPS: Final = Capability("vip", methods=(INTERNAL_VIRTUAL_IPS,), disposable=True)
+VIRTUAL_IP_METHODS: Final = (INTERNAL_VIRTUAL_IP, INTERNAL_VIRTUAL_IPS, INTERNAL_SET_VIRTUAL_IPS, INTERNAL_REPEAT_VIRTUAL_IPS)
+VIRTUAL_IPS: Final = Capability(
+    "vip",
+    commands=(VirtualIpChange,),
+    methods=VIRTUAL_IP_METHODS,
+    sections=("virtual_ips", "virtual_ip_cursor"),
+    disposable=True,
+)
 
 SECTIONS: Final[dict[int, tuple[str, Any]]] = {
     11: ("config_entries", dict[str, Any]),
@@ -487,4 +521,6 @@ SECTIONS: Final[dict[int, tuple[str, Any]]] = {
     22: ("ca_roots", CaRoot),
     23: ("ca_authority", CaAuthority),
     131: ("replication_source", str),
+    133: ("virtual_ips", VirtualIp),
+    134: ("virtual_ip_cursor", VirtualIpCursor),
 }

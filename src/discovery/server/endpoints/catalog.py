@@ -1,6 +1,6 @@
 """`Catalog.*`, `Health.*` and the other reads of nodes, services and checks. The error texts are Consul's."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -18,12 +18,13 @@ from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, ServiceNode, misuses_reserved_id
+from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode, misuses_reserved_id
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.service_rules import GATEWAYS
+from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.timestamps import current_time
@@ -32,7 +33,7 @@ from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.central_settings import CentralSettings
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
-from discovery.state.services import validate_service
+from discovery.state.services import connect_name, validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, authors, in_batches
@@ -196,7 +197,14 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     await server.replica.finish_entry()
     if not server.store.is_registered(command.request):
         await server.propose(command, server.metrics.catalog_register)
+        await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeService | None]) -> None:
+    """Let a read after the reply show the virtual IPs of the registered instances."""
+    if any(service is not None and connect_name(service) for service in services):
+        await server.assign_virtual_ips()
 
 
 async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.Empty:
@@ -226,7 +234,7 @@ def _validate_register(request: r.RegisterRequest) -> c.Register:
     if not request.address and not request.skip_node_update:
         raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
     validate_node_id(request.id)
-    service = validate_service(request.service) if request.service is not None else None
+    service = without_virtual_ips(validate_service(request.service)) if request.service is not None else None
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
@@ -276,6 +284,7 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         return RegisterManyResponse()
     encoded = [encode_registration(registrations[each]) async for batch in in_batches(positions) for each in batch]
     result = await server.propose(RegisterMany(encoded, current_time()))
+    await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]
     return RegisterManyResponse(changed=result.changed, errors=errors or None)

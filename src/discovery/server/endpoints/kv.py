@@ -13,6 +13,7 @@ from discovery.model.authors import Author
 from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
+from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
@@ -22,7 +23,7 @@ from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome
 from discovery.tasks import join_in_steps
 
-from .catalog import validate_check_id
+from .catalog import validate_check_id, wait_for_virtual_ips
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 
@@ -136,7 +137,8 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
     _require_known_operations(request)
     if server.admit_write is not None:
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
-    command = await prepare(c.Txn(replace(request, token=""), current_time()))
+    ops = [op if op.service is None else _without_virtual_ips(op, op.service) for op in request.ops]
+    command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time()))
     errors = []
     for number, op in enumerate(request.ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
@@ -148,7 +150,12 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
     if errors:
         return r.TxnResponse(errors=errors)
     outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
+    await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
+
+
+def _without_virtual_ips(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
+    return replace(op, service=replace(change, service=without_virtual_ips(change.service)))
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:

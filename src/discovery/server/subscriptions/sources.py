@@ -17,6 +17,7 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
 from discovery.state.change_feed import CHECK, NODE, SERVICE
 from discovery.state.store import StateStore
+from discovery.state.virtual_ips import may_have_virtual_ips
 from discovery.tasks import Pacing, follow, get_scheduler, in_batches
 
 from .topics import Entry, Topic, Update, create_entry
@@ -82,6 +83,7 @@ class _StoreReader:
         unread |= selected ^ self._selected
         # To compare a few instances is faster than to search a long part of the feed.
         uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
+        uses_feed = uses_feed and not store.catalog.virtual_ips.has_changed_tags(self._store_index)
         unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
         self._selected, self._store_index = selected, store.index
         for _ in range(min(len(unread), INSTANCES_PER_STEP)):
@@ -128,7 +130,10 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
         Entry(CheckServiceNode(node=Node(node=node), service=NodeService(id=service_id, service=name), checks=[]), growth=-1)
         for node, service_id in removed.difference(topic.entries)
     ]
-    entries += [topic.entries[key] for key in set(_list_touched(store, index)) if key in topic.entries]
+    touched = set(_list_touched(store, index))
+    if store.catalog.virtual_ips.has_changed_tags(index):
+        touched.update(key for key, entry in topic.entries.items() if may_have_virtual_ips(entry.instance.service))
+    entries += [topic.entries[key] for key in touched if key in topic.entries]
     return Update(topic.index, entries, topic.digest, former_digest=0)
 
 

@@ -70,8 +70,8 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
             "configuration entry of the kind 'tcp-route' with the name 'a' that cannot be read: unexpected structure",
         ),
         (
-            encode_record(32, {"Service": {"ServiceName": {"Name": "a"}}, "ManualIPs": ["10.0.0.1"]}),
-            "virtual IPs that were assigned by hand to the service 'a'",
+            encode_record(32, {"Service": {"ServiceName": {"Name": "a"}}, "IP": b"\0\0\0\1", "ManualIPs": ["240.0.0.9"]}),
+            "field ManualIPs ('240.0.0.9') of the service 'a'",
         ),
     ],
 )
@@ -82,7 +82,9 @@ def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
 def test_derived_data_of_newer_release_is_not_a_loss() -> None:
     conversion = Conversion(io.BytesIO(MESH.read_bytes()))
     assert conversion.describe_losses() == []
-    assert "Virtual IPs (3). They matter only to transparent proxies" in conversion.describe()
+    addresses = {row.name: row.address for row in conversion.sections["virtual_ips"]}
+    assert addresses == {"api": "240.0.0.1", "web": "240.0.0.2", "db": "240.0.0.3"}
+    assert [row.issued for row in conversion.sections["virtual_ip_cursor"]] == [3]
     (defaults,) = [entry for entry in conversion.sections["config_entries"] if entry["Kind"] == "proxy-defaults"]
     assert defaults["Config"]["protocol"] == "http"
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.features import FEATURES
 from discovery.features.mesh.entries.intentions import ServiceIntentions
-from discovery.features.mesh.schema import CaAuthority, CaConfiguration, CaRoot, Intention
+from discovery.features.mesh.schema import CaAuthority, CaConfiguration, CaRoot, Intention, VirtualIpCursor
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.export import CLUSTER_INTERNAL, EXPORTED, LOST, Export
 from discovery.features.migration.snapshot.records import RecordType, split_records
@@ -21,6 +21,7 @@ from discovery.model.feature import Feature, Schema
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, ServicePort, Session
 from discovery.model.snapshot_rows import ServiceRow, TopicRow
 from discovery.model.timestamp import Timestamp
+from discovery.model.virtual_ips import VirtualIp
 from discovery.state.config_entries import entry_topic
 from discovery.wire import archive
 from tests.cli.programs import run_in_process
@@ -81,10 +82,9 @@ def without_derived(number: int, value: Any) -> Any:
         value = {name: item for name, item in value.items() if name != b"Hash" and item != b"management"}
     elif number == RecordType.ACL_POLICY and value[b"ID"].startswith(b"00000000"):
         del value[b"Rules"]
-    elif number == RecordType.CA_PROVIDER_STATE:
+    elif number == RecordType.CA_PROVIDER_STATE or number == RecordType.VIRTUAL_IP:
         del value[b"CreateIndex"], value[b"ModifyIndex"]
     elif number == RecordType.REGISTRATION:
-        value.get(b"Service", {}).get(b"TaggedAddresses", {}).pop(b"consul-virtual", None)
         for name in (b"Interval", b"Timeout"):
             value.get(b"Check", {}).pop(name, None)
     elif number == RecordType.SYSTEM_METADATA:
@@ -106,14 +106,22 @@ def test_exported_records_are_those_that_consul_wrote(path: Path, release: Relea
         if number not in (RecordType.INDEX, RecordType.TOMBSTONE):
             assert without_derived(number, value) in [each for kind, each in written if kind == number]
     own_tables = {RecordType.AUTOPILOT, RecordType.FEDERATION_STATE, RecordType.UNFINISHED_WRITES}
-    own_tables |= {RecordType.VIRTUAL_IP, RecordType.FREE_VIRTUAL_IP}
     assert {number for number, _ in theirs} - {number for number, _ in ours} <= own_tables
     indexes = {value[b"Key"]: value[b"Value"] for number, value in ours if number == RecordType.INDEX}
     lower = [
         value[b"Key"] for number, value in theirs if number == RecordType.INDEX if indexes.get(value[b"Key"], 0) < value[b"Value"]
     ]
-    not_exported = (b"service.consul", b"node.old-", b"federation-states", b"virtual-ips", b"system-metadata")
+    not_exported = (b"service.consul", b"node.old-", b"federation-states", b"system-metadata")
     assert [name for name in lower if not any(part in name for part in not_exported)] == []
+
+
+def test_virtual_ips_return_to_consul_and_released_ones_stay_unused() -> None:
+    rows = [VirtualIp("Web", "240.0.1.2", ("10.96.0.1", "fd00::1")), VirtualIp("db", "240.0.0.7")]
+    cursor = [VirtualIpCursor(issued=300, version=1)]
+    sections, losses = export_and_import(NEW, {"virtual_ips": rows, "virtual_ip_cursor": cursor})
+    assert (sections["virtual_ips"], sections["virtual_ip_cursor"], losses) == (rows, cursor, [])
+    sections, losses = export_and_import(OLD, {"virtual_ips": rows, "virtual_ip_cursor": cursor})
+    assert (sections["virtual_ips"], losses) == ([], ["manual virtual IPs: Web"])
 
 
 @RECORDED
@@ -121,9 +129,8 @@ def test_recorded_state_survives_export_and_import(path: Path, release: Release)
     first = Conversion(io.BytesIO(path.read_bytes()), holds_keys=True)
     second = Conversion(export(release, b"".join(first.encode()))[0], holds_keys=True)
     assert second.count_rows() == first.count_rows()
-    # Services lose their virtual IPs, and `service-intentions` have the index of the import, as our clients see them.
+    # `service-intentions` have the index of the import, as our clients see them.
     for sections in (first.sections, second.sections):
-        sections["services"] = [replace(row.service, tagged_addresses=None) for row in sections["services"]]
         sections["intentions"] = [replace(row, modify_index=0) for row in sections["intentions"]]
         for entry in sections["config_entries"]:
             if entry["Kind"] == "service-intentions":

@@ -17,7 +17,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
-from . import entries, proxies, topology
+from . import entries, proxies, topology, virtual_ips
 from .connect_ca import ConnectCaEndpoints
 
 
@@ -39,6 +39,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     entries.install(server, primary)
     proxies.install(server)
     topology.install(server)
+    virtual_ips.install(server)
     bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)
     server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))

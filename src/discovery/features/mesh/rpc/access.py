@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings
 from discovery.features.mesh import schema
@@ -69,6 +71,11 @@ def _find_services(value: Any) -> Iterator[str]:
 
 async def filter_chain(call: Call, reply: schema.DiscoveryChainResponse) -> schema.DiscoveryChainResponse:
     require_stored_names(call)
+    row = call.store.catalog.virtual_ips.get(call.request.name).value
+    if row is not None and reply.chain is not None and not call.allows(SERVICE, READ, row.name):
+        return msgspec.structs.replace(
+            reply, chain=msgspec.structs.replace(reply.chain, auto_virtual_ips=None, manual_virtual_ips=None)
+        )
     return reply
 
 

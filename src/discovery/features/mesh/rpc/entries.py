@@ -113,7 +113,13 @@ async def _write_entry(server: ServerContext, request: r.ConfigEntryRequest) -> 
     if request.kind in ("control-plane-request-limit", "rate-limit") and entry and entry.get("Mode") != "disabled":
         values = fields(kind=request.kind, name=command.request.name[:200])
         _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
-    return await server.propose(command)
+    return await _propose(server, command)
+
+
+async def _propose(server: ServerContext, command: schema.ConfigEntryChange | schema.IntentionChange) -> Any:
+    result = await server.propose(command)
+    await server.assign_virtual_ips()
+    return result
 
 
 async def _try_entry(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryLocation:
@@ -128,7 +134,7 @@ async def _write_intention(server: ServerContext, request: schema.IntentionReque
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     _require_same_source(server.store, request)
-    return await server.propose(await asyncio.to_thread(_validate_intention, normalize, request))
+    return await _propose(server, await asyncio.to_thread(_validate_intention, normalize, request))
 
 
 async def _load_normalize() -> _Normalize:
@@ -205,7 +211,12 @@ def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResu
     authority = store.feature(MeshState).connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
-    return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
+    addresses = store.catalog.virtual_ips.get(q.name)
+    value, row = chain.value, addresses.value
+    if row is not None:
+        value = replace(value, auto_virtual_ips=[row.address], manual_virtual_ips=list(row.manual) or None)
+    index = max(chain.index, authority.index, addresses.index)
+    return QueryResult(index, value, (*chain.topics, *authority.topics, *addresses.topics))
 
 
 def _overrides(q: schema.DiscoveryChainRequest) -> ChainOverrides:

@@ -1,7 +1,7 @@
 """Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
 
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Final, Self
 
 from discovery.features.mesh.schema import (
     CaChange,
@@ -11,6 +11,7 @@ from discovery.features.mesh.schema import (
     MeshConfiguration,
     ReplicationStart,
     VaultCaChange,
+    VirtualIpChange,
 )
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
@@ -24,17 +25,19 @@ from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
 from .service_intentions import ServiceIntentions
+from .virtual_ips import VirtualIps
 
 _SOURCE_KEY: Final = "datacenter"
 
 
 class State(FeatureState):
-    """Certificate authority, intentions and configuration entries."""
+    """Certificate authority, intentions, configuration entries and virtual IPs."""
 
     def __init__(self, core: CoreTables) -> None:
         super().__init__(core)
         self.connect_ca = ConnectCa(core.changes, core.topics)
         self.intentions = Intentions(core.changes, core.topics, core.config_entries)
+        self.virtual_ips = VirtualIps(core)
         self._topics = core.topics
         self._entries = core.config_entries
         self._service_intentions = ServiceIntentions(core.topics, core.config_entries, self.intentions)
@@ -49,6 +52,7 @@ class State(FeatureState):
             CaChange: self.connect_ca.apply,
             VaultCaChange: self.connect_ca.apply,
             CaSerial: self.connect_ca.next_serial,
+            VirtualIpChange: self.virtual_ips.apply,
         }
 
     def sections(self) -> Mapping[str, Section]:
@@ -57,7 +61,12 @@ class State(FeatureState):
             "intentions": table_section(self.intentions.table, lambda row: row.id),
             "replication_source": table_section(self._source, lambda _row: _SOURCE_KEY),
             **self.connect_ca.sections(),
+            **self.virtual_ips.sections(),
         }
+
+    def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
+        self.virtual_ips.take_over(replaced.virtual_ips)
+        return iter(())
 
     @property
     def replication_source(self) -> str:

@@ -13,7 +13,7 @@ from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
 from discovery.features.mesh.ca.settings import PROVIDERS, VAULT, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
-from discovery.features.mesh.schema import VAULT_AUTHORITY, CaAuthority, CaConfiguration
+from discovery.features.mesh.schema import VAULT_AUTHORITY, CaAuthority, CaConfiguration, VirtualIpCursor
 from discovery.model.feature import Feature, Schema
 from discovery.model.go_text import format_fields
 from discovery.model.identifiers import fold
@@ -25,15 +25,13 @@ from discovery.state.tables import START
 from discovery.wire import archive
 
 from .records import RecordType, identify_record, split_records
-from .rows import CA_INTERMEDIATES, CA_KEYS, CA_SETTINGS, VIRTUAL_IPS, ConvertedRecord, convert_record
+from .rows import CA_INTERMEDIATES, CA_KEYS, CA_SETTINGS, ISSUED_IPS, ConvertedRecord, convert_record
 
 SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 """Schema with all sections that a snapshot of Consul can fill."""
 
 INDEX_MARGIN: Final = 1000
 """Distance of the first index of the new servers from the last one of the old. Blocking queries then return at once."""
-
-_VIRTUAL_IPS_NOTE: Final = "Virtual IPs ({}). They matter only to transparent proxies and to .virtual names in DNS."
 
 _SECONDARY_AUTHORITY: Final = (
     "key and settings of the certificate authority. The primary datacenter signs a new key, and issued certificates stay valid"
@@ -48,6 +46,7 @@ _LABELS: Final = {
     "queries": "Prepared queries",
     "config_entries": "Configuration entries",
     "intentions": "Intentions",
+    "virtual_ips": "Virtual IPs",
     "acl_tokens": "ACL tokens",
     "acl_policies": "ACL policies",
     "acl_roles": "ACL roles",
@@ -84,6 +83,8 @@ class Conversion:
             self._mark_copies()
         self._create_authority()
         self._check_policies()
+        if issued := self.sections.pop(ISSUED_IPS, None):
+            self.sections["virtual_ip_cursor"] = [VirtualIpCursor(issued=max(issued), version=1)]
 
     def count_rows(self) -> dict[str, int]:
         """Return the numbers of the objects that are taken over, by their label."""
@@ -91,9 +92,7 @@ class Conversion:
 
     def describe(self) -> str:
         """Describe what is taken over from the snapshot, and what is not."""
-        virtual_ips = len(self.sections[VIRTUAL_IPS])
-        notes = {"Left out, because Consul has generated it": _VIRTUAL_IPS_NOTE.format(virtual_ips) if virtual_ips else ""}
-        return format_report(self.count_rows(), self.describe_losses(), self.failed_nodes, notes)
+        return format_report(self.count_rows(), self.describe_losses(), self.failed_nodes, {})
 
     def describe_losses(self) -> list[str]:
         return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from ipaddress import IPv4Address
 from itertools import chain
 from typing import Any, BinaryIO, Final
 
@@ -23,9 +24,10 @@ from discovery.features.mesh.entries.base import ConfigEntry
 from discovery.features.mesh.entries.defaults import ProxyDefaults
 from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
 from discovery.features.mesh.entries.kinds import KINDS
-from discovery.features.mesh.schema import CaAuthority, CaConfiguration, Intention
+from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaAuthority, CaConfiguration, Intention
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
+from discovery.features.mesh.state.virtual_ips import ADDRESS_COUNT
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
@@ -33,6 +35,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
 from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
+from discovery.model.virtual_ips import without_virtual_ips
 from discovery.state.acl import AccessControl, with_hash
 from discovery.state.database import Database, SnapshotLoader
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
@@ -48,12 +51,14 @@ from .fields import GoStruct, to_go_struct
 from .records import RecordType
 from .rows import BOOTSTRAP_INDEX, CA_SETTINGS, PLAIN_RECORDS
 
-_VIEWED: Final = ("acl_tokens", "acl_policies", "acl_roles", "config_entries", "intentions", "topics", "topic_tombstones")
+_VIEWED: Final = (
+    "acl_tokens", "acl_policies", "acl_roles", "config_entries", "intentions", "virtual_ips", "topics", "topic_tombstones",
+)  # fmt: skip
 """Sections that are loaded into a store, to write what our clients see. The topics have the indexes of `service-intentions`."""
 EXPORTED: Final = frozenset(
     {
         *_VIEWED, "kv", "nodes", "services", "checks", "coordinates", "sessions", "queries", "acl_auth_methods",
-        "acl_binding_rules", "acl_bootstrap", "ca_roots", "ca_authority",
+        "acl_binding_rules", "acl_bootstrap", "ca_roots", "ca_authority", "virtual_ip_cursor",
     }
 )  # fmt: skip
 CLUSTER_INTERNAL: Final = frozenset(
@@ -73,13 +78,11 @@ LOST: Final = {
 _TABLES: Final = (
     "kvs", "tombstones", "sessions", "coordinates", "prepared-queries", "config-entries", "gateway-services", "mesh-topology",
     "acl-tokens", "acl-policies", "acl-roles", "acl-auth-methods", "acl-binding-rules", "connect-intentions", "connect-ca-roots",
-    "connect-ca-builtin", "connect-ca-builtin-serial",
+    "service-virtual-ips", "connect-ca-builtin", "connect-ca-builtin-serial",
 )  # fmt: skip
 """Index records of Consul outside of the catalog. The last one is the last serial number, which is our state index."""
 _CATALOG_TABLES: Final = ("nodes", "services", "checks", "service_last_extinction", "node_last_extinction")
 _LOCAL_PEER: Final = "peer.~:"
-_VIRTUAL_IP: Final = "consul-virtual"
-"""Start of the names of the tagged addresses in which Consul shows the virtual IPs that it has assigned."""
 _SHOWN_NAMES: Final = 5
 _DENIED: Final = "conditions of intentions, which deny all connections instead"
 _CA_DURATIONS: Final = ("leafcertttl", "intermediatecertttl", "rootcertttl", "rotationperiod")
@@ -111,7 +114,10 @@ class Export:
         self._select_access_control(database.acl)
         self._select_queries()
         self._select_mesh(database.feature(MeshState))
+        self._select_virtual_ips()
+        self._show = database.catalog.virtual_ips.show if release.has_new_records else without_virtual_ips
         self._records = [
+            *self._encode_virtual_ips(),
             *self._encode_catalog(),
             *(self._encode_token(database.acl, row) for row in self._sections["acl_tokens"]),
             *chain.from_iterable(map(self._encode_authority, self._sections["ca_authority"])),
@@ -218,9 +224,7 @@ class Export:
     def _convert_service(self, service: NodeService) -> GoStruct:
         if service.kind and not self._is_known(service.kind, releases.SERVICE_KINDS, "kind of service", service.service):
             service = replace(service, kind="")
-        # Consul assigns virtual IPs anew, so one from before the takeover could lead to another service.
-        addresses = {name: each for name, each in (service.tagged_addresses or {}).items() if not name.startswith(_VIRTUAL_IP)}
-        return self._to_go(replace(service, tagged_addresses=addresses or None), "services", service.service)
+        return self._to_go(self._show(service), "services", service.service)
 
     def _convert_check(self, check: HealthCheck) -> GoStruct:
         # These fields only inform, and the agent that runs the check still has them.
@@ -322,6 +326,24 @@ class Export:
         self._sections["config_entries"] = entries
         self._sections["intentions"] = [row for each in intentions if (row := self._to_intention(each, needs_jwt))]
 
+    def _select_virtual_ips(self) -> None:
+        if not self._release.has_new_records:
+            self._sections.pop("virtual_ip_cursor", None)
+            for row in self._sections.pop("virtual_ips", ()):
+                if row.manual:
+                    self._lose("manual virtual IPs", row.name)
+
+    def _encode_virtual_ips(self) -> Iterator[bytes]:
+        """Yield the addresses, and the counter after which Consul continues. It gets no released addresses to use again."""
+        indexes = {"CreateIndex": self._index, "ModifyIndex": self._index}
+        offsets = [min(row.issued, ADDRESS_COUNT) for row in self._sections["virtual_ip_cursor"]]
+        for row in self._sections["virtual_ips"]:
+            offsets.append(int(IPv4Address(row.address)) - int(VIRTUAL_NETWORK[0]))
+            value = {"Service": {"ServiceName": {"Name": row.name}}, "IP": _encode_offset(offsets[-1]), "ManualIPs": row.manual}
+            yield _encode_record(RecordType.VIRTUAL_IP, value | indexes)
+        if offsets:
+            yield _encode_record(RecordType.FREE_VIRTUAL_IP, {"IP": _encode_offset(max(offsets)), "IsCounter": True})
+
     def _to_source(self, entry: ServiceIntentions, source: SourceIntention) -> SourceIntention:
         """Return a source that allows no more than `source`. Without one of its conditions, it could allow other requests."""
         unknown: list[str] = []
@@ -416,6 +438,11 @@ class Export:
 
 def _encode_record(number: RecordType, value: object) -> bytes:
     return bytes((number,)) + bytes(_pack(value))
+
+
+def _encode_offset(offset: int) -> bytes:
+    """Return the position of a virtual IP as Go stores an IPv4 address."""
+    return bytes(10) + b"\xff\xff" + offset.to_bytes(4)
 
 
 def _to_login_setting(name: str, value: Any) -> Any:

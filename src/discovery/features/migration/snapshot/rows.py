@@ -11,10 +11,13 @@ import msgspec
 from discovery.features.mesh.entries.from_consul import split_sources
 from discovery.features.mesh.entries.intentions import ServiceIntentions
 from discovery.features.mesh.entries.kinds import KINDS
-from discovery.features.mesh.schema import CaConfiguration, CaRoot, Intention
+from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaConfiguration, CaRoot, Intention
+from discovery.features.mesh.state.virtual_ips import parse_manual_ip
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.model.snapshot_rows import IndexRow, ServiceRow
+from discovery.model.virtual_ips import VirtualIp, without_virtual_ips
 from discovery.state.acl import BOOTSTRAP
 from discovery.wire.go_msgpack import DecodeError, unpack
 
@@ -29,8 +32,8 @@ CA_KEYS: Final = "ca_keys"
 """Sections that exist only during a conversion. Together they become the section `ca_authority`."""
 CA_INTERMEDIATES: Final = "ca_intermediates"
 """Section that exists only during a conversion, with the certificates that a primary datacenter has signed for this one."""
-VIRTUAL_IPS: Final = "virtual_ips"
-"""Section that exists only during a conversion, with the names of the services to which Consul has given a virtual IP."""
+ISSUED_IPS: Final = "issued_ips"
+"""Section that exists only during a conversion, with the positions of the virtual IPs that Consul has ever assigned."""
 
 PLAIN_RECORDS: Final[Mapping[RecordType, tuple[str, type]]] = {
     RecordType.SESSION: ("sessions", Session),
@@ -131,7 +134,8 @@ def _convert_registration(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
     _require_default_scope(value)
     _require_default_scope(service or check or {})
     if service:
-        yield "services", ServiceRow(value[b"Node"].decode(errors="replace"), convert_struct(service, NodeService, unknown))
+        instance = without_virtual_ips(convert_struct(service, NodeService, unknown))
+        yield "services", ServiceRow(value[b"Node"].decode(errors="replace"), instance)
     elif check:
         # Newer releases copy these from the agent that runs the check, which keeps them.
         check = {name: item for name, item in check.items() if name not in (b"Interval", b"Timeout")}
@@ -184,12 +188,30 @@ def _convert_ca_key(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
         yield CA_KEYS, (value[b"RootCert"].decode().strip(), value[b"PrivateKey"].decode())
 
 
-def _convert_virtual_ip(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
+def _convert_virtual_ip(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
     # Releases before 1.13 have no peers, and the name is one level higher.
-    name = value[b"Service"].get(b"ServiceName", value[b"Service"])[b"Name"]
-    if value.get(b"ManualIPs"):
-        raise _Unsupported(f"virtual IPs that were assigned by hand to the service {quote(name)}")
-    yield VIRTUAL_IPS, name
+    service = value[b"Service"].get(b"ServiceName", value[b"Service"])
+    _require_default_scope(service)
+    yield from _convert_issued_ip(value, unknown)
+    if value[b"Service"].get(b"Peer"):
+        return
+    manual = set()
+    for text in value.get(b"ManualIPs") or ():
+        try:
+            manual.add(parse_manual_ip(text.decode()))
+        except InvalidRequest:
+            unknown.append(f"ManualIPs ({quote(text)}) of the service {quote(service[b'Name'])}")
+    address = str(VIRTUAL_NETWORK[_read_offset(value)])
+    yield "virtual_ips", VirtualIp(service[b"Name"].decode(), address, tuple(sorted(manual)))
+
+
+def _convert_issued_ip(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
+    yield ISSUED_IPS, _read_offset(value)
+
+
+def _read_offset(value: GoStruct) -> int:
+    """Return the position of a virtual IP in its network. Consul stores that in the form of an IP address."""
+    return int.from_bytes(value[b"IP"][-4:])
 
 
 def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
@@ -233,7 +255,6 @@ _CLUSTER_INTERNAL: Final = frozenset(
         RecordType.UNFINISHED_WRITES,
         RecordType.FEDERATION_STATE,
         RecordType.SYSTEM_METADATA,
-        RecordType.FREE_VIRTUAL_IP,
     }
 )
 """Records about Consul's servers and their bookkeeping. The new servers have their own."""
@@ -248,4 +269,5 @@ _CONVERTERS: Final[Mapping[int, _Converter]] = {
     RecordType.ACL_TOKEN: _convert_token,
     RecordType.CONFIG_ENTRY: _convert_config_entry,
     RecordType.VIRTUAL_IP: _convert_virtual_ip,
+    RecordType.FREE_VIRTUAL_IP: _convert_issued_ip,
 }

@@ -1,0 +1,48 @@
+"""Virtual IPs of services, as far as the core shows them. The mesh assigns them."""
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from .methods import Method
+from .naming import always, new_list
+from .records import NodeService, Record
+from .requests import QueryMeta, ServiceSpecificRequest
+
+VIRTUAL_TAG: Final = "consul-virtual"
+"""Tagged address of a sidecar or a native instance. A terminating gateway has `consul-virtual:SERVICE` for each service."""
+
+
+class VirtualIp(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Addresses of the service `name`. `gateways` has the folded names of the terminating gateways that link it."""
+
+    name: str
+    address: str
+    manual: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
+
+
+class ServiceVirtualIps(Record, frozen=True, kw_only=True):
+    """Virtual IP of a service, and the further addresses that an operator has given it."""
+
+    name: str = always(str)
+    address: str = always(str)
+    manual: list[str] = always(new_list)
+
+
+class IndexedVirtualIps(QueryMeta, frozen=True, kw_only=True):
+    services: list[ServiceVirtualIps] = always(new_list)
+
+
+INTERNAL_VIRTUAL_IP: Final = Method("Internal.VirtualIP", ServiceSpecificRequest, IndexedVirtualIps)
+"""Addresses of one service, for DNS. The mesh declares it, and adds its endpoint."""
+
+
+def without_virtual_ips(service: NodeService) -> NodeService:
+    """Return `service` without the tagged addresses that only the servers may set."""
+    tagged = service.tagged_addresses
+    if not tagged or not any(tag.startswith(VIRTUAL_TAG) for tag in tagged):
+        return service
+    others = {tag: address for tag, address in tagged.items() if tag.partition(":")[0] != VIRTUAL_TAG}
+    return replace(service, tagged_addresses=others or None)

@@ -1,0 +1,60 @@
+"""Table of the virtual IPs. The core reads it, and only the mesh changes it.
+
+Instances do not store their virtual IPs, because servers of release 0.3.0 would then have different rows. Reads add them.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult, Topic
+from discovery.model.records import NodeService, ServiceAddress
+from discovery.model.service_rules import TERMINATING_GATEWAY
+from discovery.model.virtual_ips import VIRTUAL_TAG, VirtualIp, without_virtual_ips
+
+from .services import connect_name
+from .tables import Changes, Index, Table, Topics
+
+VIRTUAL_IPS: Final = ("virtual-ips",)
+"""Topic of the addresses of all services."""
+VIRTUAL_TAGS: Final = ("virtual-tags",)
+"""Topic of the tagged addresses that reads add to instances. The change feed does not have their changes."""
+
+
+def virtual_ip_topic(name: str) -> Topic:
+    return ("virtual-ip", name)
+
+
+def may_have_virtual_ips(service: NodeService) -> bool:
+    return bool(service.kind) or service.connect.native
+
+
+class VirtualIpTable(Table[str, VirtualIp]):
+    """Virtual IPs by the folded name of their service."""
+
+    def __init__(self, changes: Changes, topics: Topics) -> None:
+        self.by_address: Index[str, str, VirtualIp] = Index(lambda _name, row: (row.address, *row.manual))
+        self._by_gateway: Index[str, str, VirtualIp] = Index(lambda _name, row: row.gateways)
+        self._topics = topics
+        super().__init__(changes, self.by_address, self._by_gateway)
+
+    def get(self, name: str) -> QueryResult[VirtualIp | None]:
+        return self._topics.read(self.rows.get(fold(name)), virtual_ip_topic(fold(name)))
+
+    def has_changed_tags(self, index: int) -> bool:
+        """Return whether `show` may have returned something else for the same instance at the state index `index`."""
+        return self._topics.indexes.get(VIRTUAL_TAGS, 0) > index
+
+    def show(self, service: NodeService) -> NodeService:
+        """Return an instance as clients see it. Stored copies of virtual IPs, which a migration may have left, do not count."""
+        if not may_have_virtual_ips(service):
+            return service
+        service = without_virtual_ips(service)
+        if service.kind == TERMINATING_GATEWAY:
+            rows = (self.rows[name] for name in sorted(self._by_gateway[fold(service.service)]))
+            added = {f"{VIRTUAL_TAG}:{row.name}": ServiceAddress(row.address, 0) for row in rows}
+        else:
+            row = self.rows.get(connect_name(service) or "")
+            added = {} if row is None else {VIRTUAL_TAG: ServiceAddress(row.address, service.port)}
+        return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **added}) if added else service
