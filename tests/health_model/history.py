@@ -27,12 +27,16 @@ from .rights import Rights
 from .services import Services
 from .steps import KINDS, Kind
 from .tokens import Tokens
+from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
 PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers, Recorders)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
-"""The fleets of this seed and all later ones have three datacenters."""
+"""The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""
+MESH_PARTS: Final = (Operators, Faults, VirtualIps)
+FIRST_MESH_SEED: Final = 2_000_000
+"""The fleets of this seed and all later ones have one datacenter, and services of the mesh."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -81,7 +85,7 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
-    return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS
+    return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
 
 
 def list_kinds(seed: int) -> dict[str, Kind]:
@@ -110,7 +114,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
     result = Result(seed)
     try:
         with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
-            create_fleet = Fleet if seed < FIRST_FEDERATION_SEED else Federation
+            create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
             fleet.has_range, result.trace = seed % 2 == 0, fleet.trace
             fleet.parts = [part(fleet) for part in list_parts(seed)]
