@@ -102,7 +102,11 @@ def check_refusal(folder: Path, consul: ConsulCluster) -> None:
 
 
 def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
-    gateway = {"Node": "edge", "Address": "192.0.2.1", "Service": {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443}}
+    gateway = {
+        "Node": "edge",
+        "Address": "192.0.2.1",
+        "Service": {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}},
+    }
     consul.clients[0].http("PUT", "/v1/catalog/register", gateway)
     for server in consul.servers.values():
         until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")
@@ -110,7 +114,7 @@ def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
         (run,) = create_runs(folder / flag.lstrip("-"), consul, 1, "-dry-run", flag)
         run.start()
         run.finish(status)
-        assert ("would get no configuration: gateway on edge" in run.log()) == bool(status)
+        assert ("Connect them directly: gateway on edge" in run.log()) == bool(status)
     consul.clients[0].http("PUT", "/v1/catalog/deregister", {"Node": "edge"})
     for server in consul.servers.values():
         until(partial(has_no_gateway, server), "the removal to be replicated")

@@ -56,6 +56,13 @@ def test_grpc_port_is_opened_only_with_a_certificate() -> None:
         assert inherit({"GRPCTLSPort": 9503}, certificate, ports).fragments == ["ports { grpc_tls = 9503 }"]
 
 
+def create_member(name: str, status: int, tags: dict[str, str]) -> MemberInfo:
+    tags = {"role": "node", "dc": "dc1", "build": "1.16.4:abc", **tags}
+    address = {"Addr": "192.0.2.1", "Port": 8301}
+    address |= {layer + bound: 2 for layer in ("Protocol", "Delegate") for bound in ("Min", "Max", "Cur")}
+    return msgspec.convert({"Name": name, "Status": status, "Tags": tags, **address}, MemberInfo)
+
+
 @pytest.mark.parametrize(
     ("tags", "config", "problem"),
     [
@@ -75,13 +82,7 @@ def test_grpc_port_is_opened_only_with_a_certificate() -> None:
     ],
 )
 def test_agent_that_would_stop_working_is_named(tags: dict[str, str], config: dict[str, Any], problem: str) -> None:
-    tags = {"role": "node", "dc": "dc1", "build": "1.16.4:abc", **tags}
-    address = {"Addr": "192.0.2.1", "Port": 8301}
-    address |= {layer + bound: 2 for layer in ("Protocol", "Delegate") for bound in ("Min", "Max", "Cur")}
-    members = [
-        msgspec.convert({"Name": name, "Status": status, "Tags": tags, **address}, MemberInfo)
-        for name, status in (("a", 1), ("b", 3))
-    ]
+    members = [create_member("a", 1, tags), create_member("b", 3, tags)]
     found = find_problems(members, {"Datacenter": "dc1", **config}, Conversion(build_archive([])))
     assert [problem in text and text.endswith(": a.") for text in found] == ([True] if problem else [])
 
@@ -106,11 +107,11 @@ def test_only_entries_of_a_secondary_datacenter_become_copies(is_secondary: bool
     [
         ({}, [], ""),
         ({"Kind": "ingress-gateway"}, [], ""),
-        ({"Kind": "mesh-gateway"}, [], "mesh-gateway"),
-        ({"Kind": "api-gateway"}, [], "api-gateway"),
-        ({"Proxy": {"Mode": "transparent"}}, [], "Transparent"),
-        ({}, [encode_entry("service-defaults", Name="web", Mode="transparent")], "Transparent"),
-        ({}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], "Transparent"),
+        ({"Kind": "mesh-gateway"}, [], "Consul's agents"),
+        ({"Kind": "api-gateway"}, [], "Consul's agents"),
+        ({"Proxy": {"Mode": "transparent"}}, [], "Consul's agents"),
+        ({}, [encode_entry("service-defaults", Name="web", Mode="transparent")], "Consul's agents"),
+        ({}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], "Consul's agents"),
         ({"Proxy": {"Mode": "direct"}}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], ""),
         ({"Proxy": {"Upstreams": [{"DestinationName": "db", "DestinationPeer": "east"}]}}, [], "peering"),
         ({}, [encode_record(RecordType.REGISTRATION, {"Node": "a", "NodeMeta": {"synthetic-node": "true"}})], "dataplane"),
@@ -119,5 +120,17 @@ def test_only_entries_of_a_secondary_datacenter_become_copies(is_secondary: bool
 def test_proxy_that_would_stop_working_is_named(service: dict[str, Any], entries: list[bytes], problem: str) -> None:
     service = {"ID": "p", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}, **service}
     conversion = Conversion(build_archive([encode_record(RecordType.REGISTRATION, {"Node": "a", "Service": service}), *entries]))
-    found = find_problems([], {}, conversion)
-    assert [problem in text and text.endswith(": p on a.") for text in found] == ([True] if problem else [])
+    for tags in ({}, {"features": ""}):
+        found = find_problems([create_member("a", 1, tags)], {}, conversion)
+        is_expected = problem and not (tags and problem == "Consul's agents")
+        assert [problem in text and text.endswith(": p on a.") for text in found] == ([True] if is_expected else [])
+
+
+@pytest.mark.parametrize(
+    ("meta", "records", "problem"),
+    [({"consul-wan-federation": "1"}, [], "servers of other"), ({}, [encode_record(RecordType.PEERING, {})], "no peering")],
+)
+def test_mesh_gateway_for_servers_or_peers_is_named(meta: dict[str, str], records: list[bytes], problem: str) -> None:
+    gateway = {"Node": "a", "Service": {"ID": "p", "Kind": "mesh-gateway", "Meta": meta}}
+    (found,) = find_problems([], {}, Conversion(build_archive([encode_record(RecordType.REGISTRATION, gateway), *records])))
+    assert problem in found

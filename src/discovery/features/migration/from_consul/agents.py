@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from discovery.cli.errors import CommandError
 from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.features.migration.snapshot.records import RecordType, describe_type
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
@@ -17,6 +18,10 @@ _OLDEST, _NEWEST = (1, 8), (1, 16)
 """Releases of Consul whose requests our servers are known to serve."""
 _SHOWN_NAMES: Final = 10
 _REPLACE: Final = 'Replace them by "discovery agent" first, which works with Consul\'s servers'
+_NEEDS_OUR_AGENT: Final = (
+    "Mesh gateways, API gateways and transparent proxies would get no configuration from Consul's agents. "
+    'Replace these by "discovery agent" together with the servers'
+)
 
 
 def require_working_agents(plan: Plan, conversion: Conversion) -> None:
@@ -31,7 +36,11 @@ def find_problems(members: Iterable[MemberInfo], server_config: Mapping[str, Any
     """Return one sentence for each reason, with the names that it applies to. `server_config` is Consul's `DebugConfig`."""
     names: defaultdict[str, set[str]] = defaultdict(set)
     members = list(members)
-    checks = _check_members(members, server_config), _check_proxies(conversion), _check_copies(members, server_config, conversion)
+    checks = (
+        _check_members(members, server_config),
+        _check_proxies(members, conversion),
+        _check_copies(members, server_config, conversion),
+    )
     for reason, name in chain(*checks):
         names[reason].add(name)
     return [f"{reason}: {_format_names(sorted(found))}." for reason, found in names.items()]
@@ -73,23 +82,29 @@ def _check_copies(members: list[MemberInfo], config: Mapping[str, Any], conversi
                 yield "Consul's secondary datacenters would lose the keys of these inline-certificate entries", entry["Name"]
 
 
-def _check_proxies(conversion: Conversion) -> Iterator[tuple[str, str]]:
+def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterator[tuple[str, str]]:
     sections = conversion.sections
-    modes = {(entry["Kind"], fold(entry["Name"])): entry.get("Mode") for entry in sections["config_entries"]}
+    entries = {(entry["Kind"], fold(entry["Name"])): entry for entry in sections["config_entries"]}
     # Consul's tools for Kubernetes and ECS mark the nodes that they create for services without an agent.
     agentless = {fold(node.node) for node in sections["nodes"] if (node.meta or {}).get("synthetic-node") == "true"}
+    # For gateways and transparent proxies, Consul's agents call methods that our servers lack.
+    with_consul = {fold(member.name) for member in members if member.status == ALIVE and CAPABILITIES_TAG not in member.tags}
+    has_peers = describe_type(RecordType.PEERING) in conversion.losses
     for row in sections["services"]:
         kind, proxy, name = row.service.kind, row.service.proxy, f"{row.service.id} on {row.node}"
-        if kind in ("mesh-gateway", "api-gateway"):
-            yield f"Services of the kind {kind} would get no configuration", name
-        elif kind and fold(row.node) in agentless:
+        defaults = ("service-defaults", fold(proxy.destination_service_name)), ("proxy-defaults", "global")
+        mode = next(filter(None, (proxy.mode, *(entries.get(key, {}).get("Mode") for key in defaults))), "")
+        needs_our_agent = kind in ("mesh-gateway", "api-gateway") or (kind == "connect-proxy" and mode == "transparent")
+        if kind and fold(row.node) in agentless:
             yield "Proxies without a client agent (consul-dataplane) would get no configuration", name
-        elif kind == "connect-proxy":
-            central = modes.get(("service-defaults", fold(proxy.destination_service_name)))
-            if (proxy.mode or central or modes.get(("proxy-defaults", "global"))) == "transparent":
-                yield "Transparent proxies would not find their upstreams. Use explicit upstreams", name
-            if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
-                yield "Proxies have upstreams in a peered cluster, and there is no peering", name
+        elif needs_our_agent and fold(row.node) in with_consul:
+            yield _NEEDS_OUR_AGENT, name
+        if kind == "mesh-gateway" and (row.service.meta or {}).get("consul-wan-federation") == "1":
+            yield "Mesh gateways would not connect the servers of other datacenters. Connect them directly", name
+        if kind == "mesh-gateway" and has_peers:
+            yield "Mesh gateways would not carry the traffic of peered clusters, because there is no peering", name
+        if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
+            yield "Proxies have upstreams in a peered cluster, and there is no peering", name
 
 
 def _format_names(names: list[str]) -> str:
