@@ -66,7 +66,7 @@ def measure(mesh: Mesh, upstreams: int) -> None:
         register(mesh, number, "critical")
         until(lambda: not count_healthy(mesh, f"s{number}.default"), "the change")  # noqa: B023
         delays.append(1000 * (time.monotonic() - started))
-        time.sleep(1)
+        time.sleep(1.5)
     print(f"| processor time for a change of one instance, ms | {1000 * (read_cpu_seconds(pid) - processor) / CHANGES:.0f} |")
     print(f"| until Envoy shows it, median, ms | {statistics.median(delays):.0f} |")
     sent = ", ".join(f"{(count - before[kind]) / CHANGES:g} {kind}" for kind, count in count_updates(mesh).items())

@@ -83,6 +83,7 @@ FILTERS: Final = (
         ("intention",),
     ),
 )
+WHOLE_FILTERS: Final = (mesh.INTERNAL_API_GATEWAY,)
 COMMAND_TAGS: Final = (
     ("ConfigEntryChange", 7),
     ("IntentionChange", 8),

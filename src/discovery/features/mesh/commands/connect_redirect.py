@@ -16,10 +16,9 @@ from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.features.mesh.envoy.bootstrap import split_address
-from discovery.features.mesh.envoy.clusters import is_ip_address
 from discovery.features.mesh.envoy.inputs import SIDECAR
 from discovery.features.mesh.envoy.transparent import DEFAULT_OUTBOUND_PORT
-from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting
+from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting, is_ip_address
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService, Proxy, TransparentProxy
 

@@ -42,6 +42,7 @@ TOKEN_CHECK_SECONDS: Final = 60.0
 _LOADING_SECONDS: Final = 3.0
 """Time for which a new stream waits for slow upstreams, before it sends the other resources."""
 _GATEWAY_LOADING_SECONDS: Final = 20.0
+_MAX_PAUSE_SECONDS: Final = 1.0
 
 
 class XdsServer(NamedTuple):
@@ -178,7 +179,10 @@ class _Session:
             unsubscribe = self._server.identities.on_change(self._token, changed.set)
             try:
                 if has_changed or self._loading_ends:
-                    await self._update(caller, identity, may_wait=loop.time() < self._loading_ends)
+                    started = loop.time()
+                    await self._update(caller, identity, may_wait=started < self._loading_ends)
+                    # A proxy with many upstreams would otherwise occupy the agent while their instances keep changing.
+                    await asyncio.sleep(min(2 * (loop.time() - started), _MAX_PAUSE_SECONDS))
                 idle_seconds = TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_LOADING_SECONDS if self._loading_ends else idle_seconds):
