@@ -121,3 +121,8 @@ def test_host_is_routed_if_both_listener_and_route_accept_it(own: str, names: li
         return labels == wanted or (wanted[0] == "*" and any(labels[n:] == wanted[1:] for n in range(1, len(labels) + 1)))
 
     assert any(map(accepts, list_hosts({"Hostnames": names}, {"Hostname": own}))) == (accepts(own) and any(map(accepts, names)))
+
+
+def test_exact_path_needs_a_value(harness: StoreHarness) -> None:
+    with pytest.raises(InvalidRequest, match="Value is required"):
+        write(harness, "http-route", "shop", Rules=[{"Matches": [{"Path": {"Match": "exact"}}], **RULES[0]}])

@@ -298,3 +298,71 @@ def test_tcp_listener_has_one_route_and_may_use_the_port_of_the_check(mesh: Mesh
             mesh.expect(REFUSED, TCP)
             assert mesh.get(EDGE) == "db"
         mesh.expect("db", TCP)
+
+
+def test_rewrite_cannot_leave_its_folder(mesh: Mesh) -> None:
+    listen(mesh, {"Port": HTTP})
+    with mesh.entry("http-route", "shop", **route(rule("/a", Filters={"URLRewrite": {"Path": "/public/"}}))):
+        mesh.expect("ext-v1/public/x", HTTP, "/ax")
+        assert {mesh.get(HTTP, path) for path in ("/a../admin", "/a%2e%2E/admin", "/a.%2e/admin", "/a..\\admin")} == {"404"}
+
+
+def test_small_share_is_divided_by_its_splitter(mesh: Mesh) -> None:
+    listen(mesh, {"Port": HTTP})
+    splits = [{"Weight": 50, "ServiceSubset": name} for name in SUBSETS]
+    with (
+        mesh.entry("service-splitter", "ext", Splits=splits),
+        mesh.entry("http-route", "shop", **route(rule("/", {"Name": "ext"}, {"Name": "admin", "Weight": 199}))),
+    ):
+        for subset in ("ext-v1", "ext-v2"):
+            until(lambda: subset in sample(mesh, HTTP, 200), subset)  # noqa: B023
+
+
+def test_closed_listener_refuses_open_connections_and_spares_its_port(mesh: Mesh) -> None:
+    invalid = [{"Port": HTTP, "Hostname": host} for host in ("a.example", "A.example", "a\nb")]
+    listen(mesh, {"Port": HTTP}, *invalid)
+    with mesh.entry("http-route", "shop", **route(rule("/"))), mesh.connect(HTTP) as connection:
+        mesh.expect("403", HTTP, Host="a.example")
+        until(lambda: request(connection) == "ext-v1", "the valid listener")
+        listen(mesh, {"Port": HTTP, "Override": {"JWT": {"Providers": [{"Name": "login"}]}}})
+        until(lambda: request(connection) == "403", "the refusal", 5)
+
+
+def test_protection_outlasts_a_change_of_protocol(mesh: Mesh) -> None:
+    listen(mesh, {"Port": HTTP})
+    rules = [rule("/admin", Filters={"JWT": {"Providers": [{"Name": "login"}]}}), rule("/db", {"Name": "db"})]
+    with mesh.entry("http-route", "admin", **route(*rules)), mesh.entry("http-route", "shop", **route(rule("/"))):
+        mesh.expect("ext-v1/db", HTTP, "/db")
+        assert mesh.get(HTTP, "/admin") == "403"
+
+
+def test_invalid_filter_of_one_service_delays_no_route(mesh: Mesh) -> None:
+    listen(mesh, {"Port": HTTP})
+    with (
+        mesh.entry("service-resolver", "admin", DefaultSubset="bad", Subsets={"bad": {"Filter": "Unknown == 1"}}),
+        mesh.entry(
+            "http-route", "shop", **route(rule("/admin", {"Name": "admin"}), rule("/", Filters={"URLRewrite": {"Path": "/new/"}}))
+        ),
+    ):
+        until(lambda: mesh.get(HTTP) == "ext-v1/new", "the route, before Envoy stops waiting for endpoints", 10)
+        assert 'Selector "Unknown" is not valid' in mesh.agent.log()
+
+
+def test_new_filter_of_a_subset_keeps_its_connections(mesh: Mesh) -> None:
+    def select(instance: str) -> int:
+        mesh.write(
+            "service-resolver", "ext", DefaultSubset="v1", Subsets=SUBSETS | {"v1": {"Filter": f"Service.ID == `{instance}`"}}
+        )
+        mesh.expect(instance, EXT)
+        return mesh.read_stat("exit", "listener_manager.listener_modified")
+
+    assert select("ext-v2") == select("ext-v1")
+
+
+def test_header_limit_of_one_service_does_not_close_the_gateways(mesh: Mesh) -> None:
+    mesh.write("service-defaults", "ext", Protocol="http", MaxRequestHeadersKB=9000)
+    listen(mesh, {"Port": HTTP, "MaxRequestHeadersKB": 9000})
+    with mesh.entry("http-route", "shop", **route(rule("/"))):
+        mesh.expect("ext-v1", HTTP, **{f"Large{number}": "x" * 40_000 for number in range(2)})
+        assert mesh.get(DB) == "db"
+    mesh.write("service-defaults", "ext", Protocol="http")

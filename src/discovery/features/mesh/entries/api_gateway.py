@@ -143,6 +143,8 @@ class PathMatch(Part, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require_choice(self, "match", "exact", "prefix", "regex")
+        if self.match == "exact":
+            require_set(self, "value")
         if self.match != "regex":
             require_absolute_paths(self, "value")
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, list_route_services
+from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, has_valid_host, list_route_services
 from discovery.model.config_entries import RouteHTTP, ServiceRoute
 from discovery.model.discovery_chain import Chain, ChainRoute
 from discovery.model.duration import decode_duration
@@ -27,7 +27,7 @@ from .listeners import (
     build_tcp_proxy,
     list_gateway_addresses,
 )
-from .routes import ALL_PATHS, build_match, build_route
+from .routes import ALL_PATHS, build_closed_route_table, build_match, build_route
 from .tls import build_gateway_tls, build_secrets
 from .values import HTTP_PROTOCOLS, Json, omit_unset
 
@@ -45,14 +45,19 @@ def build_api_gateway(inputs: IngressInputs) -> Resources:
     if common.refusals:
         return resources
     chains = _add_clusters(resources, inputs)
-    by_port: dict[int, list[Json]] = {}
+    by_port: dict[int, dict[str, Json]] = {}
     for listener in inputs.entry.get("Listeners") or ():
-        by_port.setdefault(listener["Port"], []).append(listener)
+        # For an invalid or repeated host name, Envoy would reject all listeners of the port.
+        if has_valid_host(listener):
+            by_port.setdefault(listener["Port"], {})[get_host(listener)] = listener
         if listener["Problem"]:
             resources.problems.append(f"the listener {listener['Name']} is closed: {listener['Problem']}")
+            # Open connections outlive their listener, and use its routes. `_add_chain` replaces the tables that are in use.
+            for table in (_name_table(listener["Port"], name) for name in ("", _get_server_name(listener))):
+                resources.routes[table] = build_closed_route_table(table)
     # The check of the gateway connects to the port of its registration.
     for port in {*by_port, common.service.port} - {0}:
-        listeners, filter_chains = by_port.get(port, []), []
+        listeners, filter_chains = list(by_port.get(port, {}).values()), []
         has_tls = any(listener["Certificates"] for listener in listeners)
         if not all(listener["Problem"] for listener in listeners):
             groups = [[listener] for listener in listeners] if has_tls else [listeners]
@@ -96,7 +101,7 @@ def _add_chain(
 ) -> Json:
     """Return the filter chain of one listener with TLS, or of all listeners of a port without it. Add what it refers to."""
     first, port = listeners[0], listeners[0]["Port"]
-    server_name = get_host(first).removesuffix("*") if has_tls else ""
+    server_name = _get_server_name(first) if has_tls else ""
     try:
         if has_tls and first["Problem"]:
             return build_chain([], server_name=server_name)
@@ -106,14 +111,22 @@ def _add_chain(
     except ValueError as error:
         resources.problems.append(f"the listener {first['Name']} is closed: {error}")
         return build_chain([], server_name=server_name)
-    table = f"{port}:{server_name}" if server_name else str(port)
-    others = [get_host(each) for each in inputs.entry["Listeners"] if each["Port"] == port]
+    table = _name_table(port, server_name)
+    others = [get_host(each) for each in inputs.entry["Listeners"] if each["Port"] == port and has_valid_host(each)]
     hosts = [host for listener in listeners for host in _build_virtual_hosts(resources, listener, chains, others)]
     resources.routes[table] = {"name": table, "virtual_hosts": hosts, "ignore_port_in_host_matching": True}
     header_limit = min(filter(None, (listener.get("MaxRequestHeadersKB") for listener in listeners)), default=None)
     # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
     fields = {"use_remote_address": True, "max_request_headers_kb": header_limit, **build_normalization(inputs.common.mesh)}
     return build_chain([build_http_manager(f"ingress_upstream_{port}", table, **fields)], tls, server_name)
+
+
+def _get_server_name(listener: Json) -> str:
+    return get_host(listener).removesuffix("*")
+
+
+def _name_table(port: int, server_name: str) -> str:
+    return f"{port}:{server_name}" if server_name else str(port)
 
 
 def _add_certificates(resources: Resources, gateway: Json, listener: Json) -> Json:
@@ -204,6 +217,14 @@ def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains
         route = build_route(
             chain, ChainRoute(definition=definition, next_node=router[-1].next_node if router else chain.start_node)
         )
+        if len(services) > 1 and (splits := route["route"].get("weighted_clusters", {}).get("clusters")):
+            # A splitter uses the same random number. Its choice is independent only if its total shares no factor with a million.
+            for split in splits:
+                split["weight"] = split["weight"] * 1000 + (split is splits[0])
+        prefix = condition.get("prefix", "/")
+        if not prefix.endswith("/") and route["route"].get("prefix_rewrite", "").endswith("/"):
+            # With the prefix `/a` and the rewrite `/public/`, the path `/a../admin` would become `/public/../admin`.
+            routes.append(_respond({**own, "prefix": f"{prefix}.."}, 404))
         routes.append({**route, "match": own})
     return routes or [_respond(condition, 503)]
 

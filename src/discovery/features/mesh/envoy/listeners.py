@@ -9,6 +9,8 @@ from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extens
 TLS_INSPECTOR: Final = build_extension("filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")
 """Listener filter that reads the server name (SNI), by which a listener selects a filter chain."""
 _ROUTER: Final = build_extension("filters.http.router", "filters.http.router.v3.Router")
+_MAX_HEADERS_KB: Final = 8192
+"""For a higher limit, Envoy would reject the listener, which may belong to other services too."""
 
 
 def build_listener(prefix: str, address: Json, chains: list[Json], **fields: Any) -> dict[str, Json]:
@@ -50,6 +52,7 @@ def build_http_manager(stat_prefix: str, routes: str | Json, filters: Sequence[J
         fields["rds"] = {"route_config_name": routes, "config_source": FROM_AGENT}
     else:
         fields["route_config"] = routes
+    fields["max_request_headers_kb"] = min(fields.get("max_request_headers_kb") or 0, _MAX_HEADERS_KB) or None
     return build_network_filter(
         "http_connection_manager",
         "HttpConnectionManager",

@@ -48,6 +48,10 @@ def get_host(listener: ConfigEntry) -> str:
     return str(listener.get("Hostname") or _ANY_HOST).lower()
 
 
+def has_valid_host(listener: ConfigEntry) -> bool:
+    return bool(_HOST.fullmatch(get_host(listener)))
+
+
 def covers(pattern: str, host: str) -> bool:
     """Return whether `pattern` accepts all that `host` does. `*.example.com` keeps its dot, so it excludes `badexample.com`."""
     return host.endswith(pattern[1:]) if pattern.startswith(_ANY_HOST) else pattern == host
@@ -97,10 +101,19 @@ class ApiGateways:
         gateway = self._find(GATEWAY, name)
         if gateway is None:
             return self._topics.read([], CONFIG_ENTRIES)
+        # The owner of any service of a route can unbind it. The requests that it refuses must not reach another route then.
+        refusing: list[ConfigEntry] = [
+            {**route, "Rules": rules}
+            for route in self._list(_HTTP_ROUTE)
+            if (rules := list(filter(find_unsupported, route.get("Rules") or ()))) and self._find_refusal(route)[0]
+        ]
         listeners = [
             {
                 **each.listener,
-                "Routes": [{**route, "Hostnames": list_hosts(route, each.listener)} for route in each.routes],
+                "Routes": [
+                    {**route, "Hostnames": list_hosts(route, each.listener)}
+                    for route in (*_select_fitting(refusing, gateway, each.listener), *each.routes)
+                ],
                 "Certificates": each.certificates,
                 "Problem": each.conflict or each.missing or each.unsupported,
             }
@@ -118,20 +131,18 @@ class ApiGateways:
     # --- Binding ------------------------------------------------------------------------------------------------------
 
     def _bind(self, gateway: ConfigEntry) -> list[_Binding]:
-        listeners = gateway.get("Listeners") or []
-        routes: list[dict[str, ConfigEntry]] = [{} for _ in listeners]
-        for route in self._list(*_ROUTE_KINDS):
-            parents = [parent for parent in route.get("Parents") or () if fold(parent["Name"]) == fold(gateway["Name"])]
-            if parents and not self._find_refusal(route)[0]:
-                for listener, bound in zip(listeners, routes, strict=True):
-                    if any(_fits(route, parent, listener) for parent in parents):
-                        bound[route["Name"]] = route
-        return [self._bind_listener(gateway, listener, bound) for listener, bound in zip(listeners, routes, strict=True)]
+        routes = [
+            route for route in self._list(*_ROUTE_KINDS) if _list_parents(route, gateway) and not self._find_refusal(route)[0]
+        ]
+        return [
+            self._bind_listener(gateway, each, _select_fitting(routes, gateway, each)) for each in gateway.get("Listeners") or ()
+        ]
 
-    def _bind_listener(self, gateway: ConfigEntry, listener: ConfigEntry, routes: dict[str, ConfigEntry]) -> _Binding:
+    def _bind_listener(self, gateway: ConfigEntry, listener: ConfigEntry, routes: list[ConfigEntry]) -> _Binding:
         conflict = _find_port_conflict(gateway, listener)
         if not conflict and listener["Protocol"] not in HTTP_PROTOCOLS and len(routes) > 1:
-            conflict = f"the listener has the routes {', '.join(routes)}, but a TCP listener can have only one"
+            names = ", ".join(route["Name"] for route in routes)
+            conflict = f"the listener has the routes {names}, but a TCP listener can have only one"
         certificates, missing = [], ""
         for reference in (listener.get("TLS") or {}).get("Certificates") or ():
             kind = reference.get("Kind") or "inline-certificate"
@@ -143,7 +154,7 @@ class ApiGateways:
                 certificates.append(entry)
         if not certificates and not missing and _wants_tls(gateway, listener):
             missing = "the listener has TLS settings, but no Certificates"
-        return _Binding(listener, list(routes.values()), certificates, conflict, missing, _find_protection(gateway, listener))
+        return _Binding(listener, routes, certificates, conflict, missing, _find_protection(gateway, listener))
 
     def _find_refusal(self, route: ConfigEntry) -> tuple[str, str]:
         """Return reason and message if a route is not accepted, or else empty texts."""
@@ -180,6 +191,14 @@ class ApiGateways:
         return shown
 
 
+def _list_parents(route: ConfigEntry, gateway: ConfigEntry) -> list[ConfigEntry]:
+    return [parent for parent in route.get("Parents") or () if fold(parent["Name"]) == fold(gateway["Name"])]
+
+
+def _select_fitting(routes: list[ConfigEntry], gateway: ConfigEntry, listener: ConfigEntry) -> list[ConfigEntry]:
+    return [route for route in routes if any(_fits(route, parent, listener) for parent in _list_parents(route, gateway))]
+
+
 def _fits(route: ConfigEntry, parent: ConfigEntry, listener: ConfigEntry) -> bool:
     if parent.get("SectionName") not in (None, "", listener["Name"]):
         return False
@@ -195,7 +214,7 @@ def _wants_tls(gateway: ConfigEntry, listener: ConfigEntry) -> bool:
 
 def _find_port_conflict(gateway: ConfigEntry, listener: ConfigEntry) -> str:
     """Return why a listener cannot have its port. HTTP listeners with different host names can share one."""
-    if not _HOST.fullmatch(get_host(listener)):
+    if not has_valid_host(listener):
         return f"the Hostname {listener['Hostname']!r:.100} is not valid"
     for other in gateway["Listeners"]:
         if other is not listener and other["Port"] == listener["Port"]:

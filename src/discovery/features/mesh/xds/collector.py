@@ -78,6 +78,8 @@ class Collector:
         self._allows_by_default = allows_by_default
         self._name = get_service_name(service)
         self._pauses = Pauses()
+        self._is_computing = False
+        """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
         self.problems: list[str] = []
 
@@ -312,7 +314,7 @@ class Collector:
                     services.append(service)
             except ValueError as error:
                 self.problems.append(f"the service {link['Name']} is closed: {error}")
-        return partial(build_terminating, TerminatingInputs(common=common, services=services))
+        return None if self._is_computing else partial(build_terminating, TerminatingInputs(common=common, services=services))
 
     def _collect_linked(self, common: Inputs, link: Json, defaults: Mapping[str, Json], resolver: Json) -> LinkedService | None:
         """Return a service of a terminating gateway, or None if it is unknown. Raises `ValueError` if it must pass no traffic."""
@@ -336,6 +338,9 @@ class Collector:
                 query = self._derive(reads.derive_linked_instances, self._caller, name, common.datacenter, subset)
                 if (found := self._get_value(query)) is not None:
                     endpoints[service_host(domain, common.datacenter, name, label)] = found
+                elif endpoints and query.error is None:
+                    # The filter is new, and the instances are known. An update without this subset would end its connections.
+                    self._is_computing = True
         if leaf is None or intentions is None:
             return None
         inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default)

@@ -4,6 +4,7 @@ Their values omit what proxies do not need, such as the output of checks, so tha
 """
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -35,14 +36,18 @@ from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.model.filters.syntax import FilterError
 from discovery.model.gateway_services import select_without_sidecar
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import apply_panic_threshold
 from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, MeshGateway
 from discovery.tasks import in_batches
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.filtering import apply_filter
 
 from .queries import QuerySet
+
+_log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
 _WAIT_SECONDS: Final = 600
 _POLL_SECONDS: Final = 5.0
@@ -183,9 +188,18 @@ async def read_endpoints(
     # A terminating gateway applies the filter itself, to the instances behind it.
     gateways = [node for node in reply.nodes if node.service.kind == TERMINATING]
     instances = [node for node in reply.nodes if node.service.kind != TERMINATING] if gateways else reply.nodes
-    instances = [*await apply_filter(subset.filter, CheckServiceNode, instances), *gateways]
+    instances = [*await _select_subset(service, subset, instances), *gateways]
     is_remote = datacenter != caller.datacenter
     return reply.index, await _to_endpoints(instances, only_passing=subset.only_passing, is_remote=is_remote)
+
+
+async def _select_subset(service: str, subset: ResolverSubset, instances: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
+    """Return the instances of a subset. An invalid filter selects none: Envoy would delay all other updates until it has some."""
+    try:
+        return await apply_filter(subset.filter, CheckServiceNode, instances)
+    except FilterError as error:
+        _log.warning("subset has no instances, correct its Filter in the service-resolver", service=service, error=error.text)
+        return []
 
 
 async def _read_health(
@@ -204,7 +218,7 @@ async def derive_linked_instances(
     instances, proxies = plain.get(), meshed.get()
     if instances is None or proxies is None:
         return None
-    selected = await apply_filter(subset.filter, CheckServiceNode, select_without_sidecar(instances, proxies))
+    selected = await _select_subset(service, subset, select_without_sidecar(instances, proxies))
     return await _to_endpoints(selected, only_passing=subset.only_passing, is_remote=False)
 
 
