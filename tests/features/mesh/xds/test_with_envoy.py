@@ -243,6 +243,13 @@ def test_router_selects_subset_and_rewrites_the_request(mesh: Mesh) -> None:
         assert mesh.get(API, "/new?a=3", Beta="yes") == "api-v1/new?a=3"
 
 
+def test_rewritten_path_stays_in_its_folder(mesh: Mesh) -> None:
+    route = {"Match": {"HTTP": {"PathPrefix": "/a"}}, "Destination": {"PrefixRewrite": "/public/"}}
+    with mesh.entry("service-router", "api", Routes=[route]):
+        mesh.expect("api-v1/public/x", API, "/ax")
+        assert mesh.get(API, "/a../admin") == "404"
+
+
 def test_pitfall_critical_sidecar_is_not_used_and_failover_takes_over(mesh: Mesh) -> None:
     mesh.api("PUT", "agent/check/fail/api-v1")
     mesh.expect("503", API)

@@ -27,7 +27,7 @@ from .listeners import (
     build_tcp_proxy,
     list_gateway_addresses,
 )
-from .routes import ALL_PATHS, build_closed_route_table, build_match, build_route
+from .routes import ALL_PATHS, build_closed_route_table, build_match, build_route, guard_rewrite
 from .tls import build_gateway_tls, build_secrets
 from .values import HTTP_PROTOCOLS, Json, omit_unset
 
@@ -221,11 +221,7 @@ def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains
             # A splitter uses the same random number. Its choice is independent only if its total shares no factor with a million.
             for split in splits:
                 split["weight"] = split["weight"] * 1000 + (split is splits[0])
-        prefix = condition.get("prefix", "/")
-        if not prefix.endswith("/") and route["route"].get("prefix_rewrite", "").endswith("/"):
-            # With the prefix `/a` and the rewrite `/public/`, the path `/a../admin` would become `/public/../admin`.
-            routes.append(_respond({**own, "prefix": f"{prefix}.."}, 404))
-        routes.append({**route, "match": own})
+        routes += guard_rewrite({**route, "match": own})
     return routes or [_respond(condition, 503)]
 
 

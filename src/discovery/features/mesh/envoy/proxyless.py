@@ -109,7 +109,7 @@ def _lower_hashed_headers(node: ChainNode) -> ChainNode:
 
 def _limit_duration(route: Json) -> Json:
     """Copy the timeout of a route to the field that gRPC reads."""
-    timeout = route["route"].get("timeout")
+    timeout = route.get("route", {}).get("timeout")
     return {**route, "route": {**route["route"], "max_stream_duration": {"max_stream_duration": timeout}}} if timeout else route
 
 

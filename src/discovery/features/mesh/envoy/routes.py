@@ -31,7 +31,15 @@ def build_routes(chain: Chain) -> list[Json]:
     start = chain.nodes[chain.start_node]
     if start.routes is None:
         return [{"match": ALL_PATHS, "route": _build_action(chain, start)}]
-    return [build_route(chain, route) for route in start.routes]
+    return [each for route in start.routes for each in guard_rewrite(build_route(chain, route))]
+
+
+def guard_rewrite(route: Json) -> list[Json]:
+    """Put a route before a rewrite that refuses paths which leave its folder: from `/a` to `/b/`, `/a../x` is `/b/../x`."""
+    prefix = route["match"].get("prefix", "/")
+    if prefix.endswith("/") or not route["route"].get("prefix_rewrite", "").endswith("/"):
+        return [route]
+    return [{"match": {**route["match"], "prefix": f"{prefix}.."}, "direct_response": {"status": 404}}, route]
 
 
 def build_upstream_filter(resources: Resources, chain: Chain, table: str) -> Json:

@@ -358,7 +358,9 @@ class Collector:
         for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
             await self._pauses.pause_if_due()
             query = self._watch(reads.read_endpoints, self._caller, name, common.datacenter, subset)
-            if self._get_value(query):
+            value = self._get_value(query)
+            # While a changed filter is read, Envoy continues with the instances that it has.
+            if value or (value is None and label and service_host(domain, common.datacenter, name) in endpoints):
                 found = self._collect_endpoints(name, common.datacenter, subset, has_choice=False)
                 endpoints.setdefault(service_host(domain, common.datacenter, name, label), found)
         for datacenter in datacenters:
