@@ -30,4 +30,6 @@ async def set_manual(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(INTERNAL_SET_VIRTUAL_IPS, request))
 
 
-ROUTES: Final = without_namespaces(Route("/v1/internal/service-virtual-ip", {"PUT": set_manual}, server_decides))
+ROUTES: Final = without_namespaces(
+    Route("/v1/internal/service-virtual-ip", {"PUT": set_manual}, server_decides, originals=("/v1/config",))
+)
