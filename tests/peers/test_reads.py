@@ -70,10 +70,11 @@ VARYING_FIELDS: Final = frozenset({
     "ResolvedByAgent", "Version", "NumNodes",
 })  # fmt: skip
 RELEASE_FIELDS: Final = {
+    "": {"consul-virtual"},
     "acl/auth-methods": {"MaxTokenTTL"},
     "acl/tokens": {"SecretID", "Legacy"},
     "connect/ca/configuration": {"RootCertTTL", "RotationPeriod"},
-    "discovery-chain/": {"Partition", "ConnectTimeout", "Default"},
+    "discovery-chain/": {"Partition", "ConnectTimeout", "Default", "AutoVirtualIPs"},
     "health/": {"StatusChangedAt"},
     "query/": {"ResultsFilteredByACLs"},
 }
