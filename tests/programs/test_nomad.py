@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import socket
 import ssl
 import sys
 import urllib.request
@@ -16,6 +17,7 @@ from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.network import can_create_namespaces, network
 from tests.cluster.test_acl_api import MANAGEMENT, SETTINGS
 from tests.features.etcd.clients.programs import run, run_in_background
+from tests.features.mesh.xds.hosts import Server, allow, create_root_settings, grant, repeating
 from tests.transport.peers import find, needs
 
 pytestmark = [needs("nomad"), needs("envoy"), needs("iptables"), needs("curl"), pytest.mark.timeout(900)]
@@ -91,12 +93,21 @@ class Nomad:
             raise
 
 
-def download(url: str) -> str:
-    # The certificate of the gateway has no address.
+def create_context() -> ssl.SSLContext:
+    # The certificate of a gateway has no address.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with urllib.request.urlopen(url, timeout=30, context=context) as response:
+    return context
+
+
+def download(url: str) -> str:
+    with urllib.request.urlopen(url, timeout=30, context=create_context()) as response:
         return response.read().decode()
+
+
+def read_certificate(address: str, port: int, name: str | None = None) -> bytes | None:
+    with socket.create_connection((address, port), 30) as plain, create_context().wrap_socket(plain, server_hostname=name) as tls:
+        return tls.getpeercert(True)
 
 
 def request(agent: Agent, method: str, path: str, body: object = None) -> Any:
@@ -135,6 +146,12 @@ def run_agents(folder: Path, has_acl: bool) -> Iterator[list[Agent]]:
             yield cluster.agents
 
 
+def create_token(agent: Agent) -> str:
+    until(lambda: request(agent, "GET", "acl/token/self"), "the management token")
+    request(agent, "PUT", "acl/policy", {"Name": "nomad", "Rules": RULES})
+    return request(agent, "PUT", "acl/token", {"Policies": [{"Name": "nomad"}]})["SecretID"]
+
+
 def check_service_with_checks_and_template(nomad: Nomad, agent: Agent) -> None:
     request(agent, "PUT", "kv/greeting", b"hello")
     nomad.run_job("web")
@@ -170,11 +187,7 @@ def list_identities(agent: Agent) -> set[str]:
 @pytest.mark.parametrize("has_acl", [pytest.param(False, marks=pytest.mark.long), True], ids=["open", "acl"])
 def test_nomad_finds_its_servers_and_runs_jobs(has_acl: bool, client_settings: dict[str, object], tmp_path: Path) -> None:
     with run_agents(tmp_path, has_acl) as agents, contextlib.ExitStack() as stack:
-        token = ""
-        if has_acl:
-            until(lambda: request(agents[0], "GET", "acl/token/self"), "the management token")
-            request(agents[0], "PUT", "acl/policy", {"Name": "nomad", "Rules": RULES})
-            token = request(agents[0], "PUT", "acl/token", {"Policies": [{"Name": "nomad"}]})["SecretID"]
+        token = create_token(agents[0]) if has_acl else ""
         server, client, second_server = (Nomad(agent, token) for agent in agents)
         agent = client.agent
 
@@ -200,3 +213,37 @@ def test_nomad_finds_its_servers_and_runs_jobs(has_acl: bool, client_settings: d
         # This comes last, because two servers can lose their leader on a busy machine.
         stack.enter_context(second_server.running(server={"enabled": True}))
         server.wait(lambda: len(server.get("agent/members")["Members"]) == 2, "the second server to find the first")
+
+
+@pytest.mark.long
+def test_terminating_gateway_of_a_job_survives_a_root_rotation(client_settings: dict[str, object], tmp_path: Path) -> None:
+    with run_agents(tmp_path, True) as (_, agent, _), Server("ext", 8080) as external, contextlib.ExitStack() as stack:
+        nomad = Nomad(agent, create_token(agent))
+        stack.enter_context(
+            nomad.running(server={"enabled": True, "bootstrap_expect": 1, "heartbeat_grace": "10m"}, **client_settings)
+        )
+        nomad.wait(lambda: [node["Status"] for node in nomad.get("nodes")] == ["ready"], "Nomad's client")
+        service = {"Service": "ext", "Port": external.server_address[1]}
+        request(agent, "PUT", "catalog/register", {"Node": "external", "Address": "10.77.0.254", "Service": service})
+        request(agent, "PUT", "config", {"Kind": "service-intentions", "Name": "ext", "Sources": allow("gateway")})
+        nomad.run_job("egress")
+
+        # Nomad's token has only the identity of the gateway, which does not permit the certificates of the linked services.
+        nomad.wait(lambda: "egress" in list_identities(agent), "the token of the gateway")
+        token = next(each for each in request(agent, "GET", "acl/tokens") if "egress" in str(each.get("ServiceIdentities")))
+        request(agent, "PUT", "acl/policy", {"Name": "linked", "Rules": grant("write", "ext")})
+        request(agent, "PUT", f"acl/token/{token['AccessorID']}", {**token, "Policies": [{"Name": "linked"}]})
+        url = f"https://{agent.address}:8443/page"
+        nomad.wait(lambda: download(url) == "ext /page", "a response through both gateways")
+
+        (instance,) = request(agent, "GET", "catalog/service/egress")
+        name = f"ext.default.dc1.internal.{request(agent, 'GET', 'connect/ca/roots')['TrustDomain']}"
+
+        def read_leaves() -> set[bytes | None]:
+            return {read_certificate(agent.address, 8443), read_certificate(agent.address, instance["ServicePort"], name)}
+
+        before = read_leaves()
+        with repeating(lambda: download(url), lambda: download(url)) as results:
+            request(agent, "PUT", "connect/ca/configuration", create_root_settings())
+            nomad.wait(lambda: before.isdisjoint(read_leaves()), "leaves of the new root")
+        assert results.keys() == {"ext /page"}
