@@ -275,6 +275,9 @@ class Resolver:
 
     async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
         """Return the address, or no records. As in Consul, an unknown name is not NXDOMAIN."""
+        if lookup.datacenter not in ("", self._datacenter):
+            # In this datacenter, the same address belongs to another service.
+            return LookupResult(NOT_FOUND)
         request = ServiceSpecificRequest(service_name=lookup.service, **self._query_options(lookup.datacenter))
         try:
             reply, watch, valid_seconds = await self._read(INTERNAL_VIRTUAL_IP, request)

@@ -87,3 +87,14 @@ def test_services_get_addresses_when_the_mesh_is_turned_on(tmp_path: Path) -> No
         assert read_tags(agent, "web-proxy") is None
     with run_agent(tmp_path, "s1", *flags) as agent:
         until(lambda: resolve(agent, "web.virtual.consul") == ["240.0.0.1"], "the address")
+
+
+def test_address_of_another_datacenter_is_not_returned(tmp_path: Path) -> None:
+    """The sidecars of this datacenter would send its connections to the service that has the same address here."""
+    with run_agent(tmp_path, "s1", "-dev") as near, run_agent(tmp_path, "s2", "-dev", "-datacenter=dc2") as far:
+        near.http("PUT", f"/v1/agent/join/{far.address}?wan=1")
+        register_sidecar(near, "db")
+        register_sidecar(far, "api")
+        until(lambda: near.http("GET", "/v1/catalog/connect/api?dc=dc2"), "the other datacenter")
+        assert resolve(near, "db.virtual.consul") == resolve(far, "api.virtual.dc2.consul") == ["240.0.0.1"]
+        assert not near.dns("api.virtual.dc2.consul", "A").rr
