@@ -121,6 +121,16 @@ def test_command_explains_its_refusal(mesh: Mesh, capsys: pytest.CaptureFixture[
     assert error in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("wan_port", "expected"), [(8443, {"0.0.0.0:8443"}), (443, {"0.0.0.0:8443", "127.0.0.9:443"})])
+def test_mesh_gateway_on_all_addresses_listens_on_its_wan_port(mesh: Mesh, wan_port: int, expected: set[str]) -> None:
+    assert run_command(mesh, "-gateway=mesh", "-register", f"-wan-address=127.0.0.9:{wan_port}") == 0
+    try:
+        with subscribe(mesh.agent, "mesh-gateway", LISTENERS, MANAGEMENT_TOKEN) as (_, responses):
+            assert {each.name.partition(":")[2] for each in next(responses).resources} == expected
+    finally:
+        mesh.api("PUT", "agent/service/deregister/mesh-gateway")
+
+
 @needs("envoy")
 def test_envoy_accepts_the_bootstrap_with_all_settings(mesh: Mesh, capsys: pytest.CaptureFixture[str]) -> None:
     config = {

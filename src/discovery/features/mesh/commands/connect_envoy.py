@@ -146,13 +146,13 @@ def _register_gateway(args: Arguments, client: Client, proxy_id: str) -> str:
         wan_host, wan_port = _resolve_gateway_address(args.text("wan-address"), allows_name=True)
         service["TaggedAddresses"]["wan"] = {"Address": wan_host, "Port": wan_port}
         # Behind a load balancer or NAT, the WAN address belongs to another machine.
-        if kind == MESH_GATEWAY and host and _is_own_address(wan_host):
-            config = {"envoy_gateway_bind_tagged_addresses": True}
+        if kind == MESH_GATEWAY and (host or wan_port != port) and _is_own_address(wan_host):
+            config = {"envoy_gateway_no_default_bind": bool(host), "envoy_gateway_bind_tagged_addresses": True}
     if binds := {label: _resolve_gateway_address(text) for label, text in args.pairs("bind-address").items()}:
         addresses = {label: {"Address": each or ALL_ADDRESSES, "Port": port} for label, (each, port) in binds.items()}
-        config = {"envoy_gateway_bind_addresses": addresses}
+        config = {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_addresses": addresses}
     if config:
-        service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **config}}
+        service["Proxy"] = {"Config": config}
     client.put("/v1/agent/service/register", service)
     print(f"Registered service: {name}", file=sys.stderr)
     return proxy_id or name
