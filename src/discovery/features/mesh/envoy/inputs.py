@@ -67,12 +67,16 @@ class Inbound(NamedTuple):
 
 
 class TransparentUpstream(NamedTuple):
-    """Service that a transparent proxy may call. `addresses` are its virtual IPs, and `external` its `Destination`."""
+    """Service that a transparent proxy may call. `addresses` are its virtual IPs, and `external` its `Destination`.
+
+    `instances` are its own in this datacenter, to which its chain need not lead.
+    """
 
     upstream: Upstream
     destination: Destination
     addresses: list[str]
     external: Json | None
+    instances: list[Endpoint]
 
 
 class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,14 +6,15 @@ older conditions of filter chains would not do, because a chain for one port hid
 
 from collections.abc import Iterator
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.ca.identity import service_host
 from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_clusters
-from .inputs import Inputs, Resources, TransparentUpstream
+from .inputs import Destination, Inputs, Resources, TransparentUpstream
 from .listeners import TLS_INSPECTOR, build_chain, build_http_manager, build_listener, build_tcp_proxy
 from .routes import ALL_PATHS, build_routes, build_upstream_filter
 from .tls import build_outbound_tls
@@ -24,6 +25,25 @@ _PASSTHROUGH: Final = "original-destination"
 _CLOSED: Final = "closed"
 _CLOSED_PREFIXES: Final = ("240.", "127.")
 """A virtual IP exists nowhere outside the mesh, and a connection to the listener itself would return to it without end."""
+_MAX_ADDRESSES: Final = 1000
+"""Number of addresses of a destination. Each has a cluster, and a proxy with too many would get no further updates."""
+
+_Claims: TypeAlias = dict[tuple[str, int], dict[str, str]]
+"""For each host and port, the services that claim it, with the names of their chains. The port 0 stands for all."""
+
+
+def list_destination_addresses(external: Json) -> list[str]:
+    """Return the addresses of a `Destination`. Raises `ValueError` if proxies cannot use all of them."""
+    addresses: list[str] = external["Addresses"]
+    if len(addresses) > _MAX_ADDRESSES:
+        raise ValueError(f"its Destination has {len(addresses)} addresses, expected at most {_MAX_ADDRESSES}")
+    by_name: dict[str, str] = {}
+    for address in map(str.lower, addresses):
+        if not (is_ip_address(address) or HOST_NAME.fullmatch(address.removesuffix("."))):
+            raise ValueError(f"its Destination has the address {address!r:.100}, expected an IP address or a host name")
+        if (other := by_name.setdefault(get_destination_name(address, ""), address)) != address:
+            raise ValueError(f"a gateway cannot distinguish its addresses {other} and {address}, give each its own Destination")
+    return addresses
 
 
 def get_destination_name(address: str, server_name: str) -> str:
@@ -50,67 +70,70 @@ class _Builder:
         self.resources = Resources()
         self._chains: dict[str, list[Json]] = {_CLOSED: []}
         self._by_virtual_ip: dict[str, str] = {}
-        self._by_address: dict[tuple[str, int], set[str]] = {}
-        """Addresses that any service can claim. The port 0 stands for all."""
-        self._by_host: dict[tuple[str, int], set[str]] = {}
+        self._by_address: _Claims = {}
+        self._by_host: _Claims = {}
         self._http_routes: dict[str, list[Json]] = {}
         """Routes of the HTTP destinations with a host name, which share a filter chain for each port."""
 
     def add(self, upstream: TransparentUpstream) -> None:
         """Add the chains of a service. Raises `ValueError`."""
         if upstream.external is not None:
-            for address in upstream.external["Addresses"]:
+            for address in list_destination_addresses(upstream.external):
                 self._add_external(upstream, address, upstream.external["Port"])
             return
-        chain, name = upstream.destination.chain, f"service:{upstream.upstream.destination_name}"
-        resources = build_clusters(self._common, upstream.destination, upstream.upstream.config)
+        common, chain, service = self._common, upstream.destination.chain, upstream.upstream.destination_name
+        resources, name = build_clusters(common, upstream.destination, upstream.upstream.config), f"service:{service}"
         self._chains[name] = [build_upstream_filter(resources, chain, name)]
         self.resources.add(resources)
         self._by_virtual_ip |= dict.fromkeys(upstream.addresses, name)
-        for key, target in chain.targets.items():
-            if target.service != chain.service_name or target.datacenter != self._common.datacenter:
-                continue
-            for endpoint in upstream.destination.endpoints[key] or ():
-                self._claim(endpoint.virtual_address, 0, name)
-                if endpoint.is_dialed_directly:
-                    direct = f"direct:{chain.service_name}"
-                    self._add_passthrough(direct, transport_socket=build_outbound_tls(self._common, target))
-                    self._claim(endpoint.host, 0, direct)
+        instances = [each for each in upstream.instances if not each.is_gateway]
+        for endpoint in instances:
+            self._claim(endpoint.virtual_address, 0, service, name)
+        if hosts := [each.host for each in instances if each.is_dialed_directly]:
+            sni = service_host(common.roots.trust_domain, common.datacenter, service)
+            target = replace(next(iter(chain.targets.values())), service=service, datacenter=common.datacenter, sni=sni)
+            self._add_passthrough(f"direct:{service}", transport_socket=build_outbound_tls(common, target))
+            for host in hosts:
+                self._claim(host, 0, service, f"direct:{service}")
 
     def _add_external(self, upstream: TransparentUpstream, address: str, port: int) -> None:
-        chain, name = upstream.destination.chain, f"destination:{upstream.upstream.destination_name}/{address}"
-        if not (is_ip_address(address) or HOST_NAME.fullmatch(address)):
-            raise ValueError(f"its Destination has the address {address!r:.100}, expected an IP address or a host name")
+        chain, service = upstream.destination.chain, upstream.upstream.destination_name
+        name = f"destination:{service}/{address}"
         names = {key: get_destination_name(address, target.name) for key, target in chain.targets.items()}
         chain = replace(
             chain, targets={key: replace(each, name=names[key], sni=names[key]) for key, each in chain.targets.items()}
         )
-        resources = build_clusters(self._common, replace(upstream.destination, chain=chain), upstream.upstream.config)
+        # A sidecar accepts any server name, so it would receive what the application sends to this address.
+        gateways = {
+            key: found and [each for each in found if each.is_gateway] for key, found in upstream.destination.endpoints.items()
+        }
+        resources = build_clusters(self._common, Destination(chain, gateways), upstream.upstream.config)
         if chain.protocol in HTTP_PROTOCOLS and not is_ip_address(address):
             self._http_routes[name] = build_routes(chain)
         else:
             self._chains[name] = [build_upstream_filter(resources, chain, name)]
         self.resources.add(resources)
         if is_ip_address(address):
-            self._claim(address, port, name)
+            self._claim(address, port, service, name)
         else:
-            self._by_host.setdefault((address.lower().removesuffix("."), port), set()).add(name)
+            self._by_host.setdefault((address.lower().removesuffix("."), port), {})[service] = name
 
-    def _claim(self, address: str, port: int, name: str) -> None:
+    def _claim(self, address: str, port: int, service: str, name: str) -> None:
         if is_ip_address(address) and not address.startswith(_CLOSED_PREFIXES):
-            self._by_address.setdefault((str(ip_address(address)), port), set()).add(name)
+            self._by_address.setdefault((str(ip_address(address)), port), {})[service] = name
 
     def _add_passthrough(self, name: str, **fields: Json) -> None:
         cluster = {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "5s"}
         self.resources.clusters[name] = cluster | fields
         self._chains[name] = [build_tcp_proxy(f"upstream.{name.partition(':')[0]}", name)]
 
-    def _resolve_claims(self, claims: dict[tuple[str, int], set[str]]) -> Iterator[tuple[str, int, str]]:
+    def _resolve_claims(self, claims: _Claims) -> Iterator[tuple[str, int, str]]:
         """Yield host, port and chain. If several services claim an address, none gets the connections of the others."""
-        for (host, port), names in sorted(claims.items()):
+        for (host, port), for_port in sorted(claims.items()):
+            names = claims.get((host, 0), {}) | for_port
             if len(names) > 1:
                 self.resources.problems.append(f"the address {host} is closed, because it belongs to: {', '.join(sorted(names))}")
-            yield host, port, min(names) if len(names) == 1 else _CLOSED
+            yield host, port, min(names.values()) if len(names) == 1 else _CLOSED
 
     def finish(self) -> Resources:
         if not self._is_mesh_only:

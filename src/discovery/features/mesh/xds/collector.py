@@ -34,7 +34,7 @@ from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.features.mesh.envoy.terminating import build_terminating
-from discovery.features.mesh.envoy.transparent import get_destination_name
+from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD, ResolverSubset
@@ -102,6 +102,10 @@ class Collector:
         self.is_complete &= query.value is not None
         return query.value
 
+    def _get_valid(self, query: Query[T]) -> T | None:
+        """Return a value of one upstream. If it is invalid, the others must not wait for it."""
+        return None if query.is_invalid else self._get_value(query)
+
     def _read_entry(self, kind: str, name: str) -> Json:
         return self._get_value(self._watch(reads.read_entry, self._caller, kind, name)) or {}
 
@@ -158,7 +162,7 @@ class Collector:
         for upstream in common.proxy.upstreams or ():
             if upstream.local_bind_port or upstream.local_bind_socket_path:
                 explicit.append(upstream)
-            elif not is_transparent:
+            elif not (is_transparent and _is_local_service(upstream, common.datacenter)):
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: it needs a LocalBindPort")
         upstreams = await self._collect_upstreams(explicit, common)
         transparent = await self._collect_transparent(common) if is_transparent else None
@@ -182,20 +186,33 @@ class Collector:
         registered = {
             each.destination_name: each
             for each in self._service.proxy.upstreams or ()
-            if each.datacenter in ("", common.datacenter)
-            and each.destination_type != "prepared_query"
-            and not each.destination_peer
+            if _is_local_service(each, common.datacenter)
         }
         implicit = [registered.get(name) or Upstream(destination_name=name) for name in names]
         service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
         merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
-        upstreams = [
-            TransparentUpstream(each, found, services[name], defaults.get(fold(name), {}).get("Destination"))
-            for each, found in await self._collect_upstreams(merged, common)
-            if (name := each.destination_name)
-        ]
+        externals, upstreams = self._select_externals(names, defaults), []
+        for each, found in await self._collect_upstreams(merged, common):
+            name = each.destination_name
+            instances = self._get_valid(self._watch(reads.read_endpoints, self._caller, name, common.datacenter, _ALL_INSTANCES))
+            upstreams.append(TransparentUpstream(each, found, services[name], externals.get(name), instances or []))
         is_known, self.is_complete = self.is_complete, self.is_complete and was_complete
         return upstreams if is_known else None
+
+    def _select_externals(self, names: list[str], defaults: Mapping[str, Json]) -> dict[str, Json]:
+        """Return the `Destination` of each service that a gateway links. Without a link, it could only close its addresses."""
+        externals = {name: external for name in names if (external := defaults.get(fold(name), {}).get("Destination"))}
+        # If the token may not read the entry with the link, the traffic must still not avoid the gateway.
+        if not externals or not self._authorizer.allows_all(SERVICE, Access.READ):
+            return externals
+        linked = {
+            fold(link["Name"]) for entry in self._read_entries(TERMINATING).values() for link in entry.get("Services") or ()
+        }
+        if self.is_complete and WILDCARD not in linked:
+            for name in [name for name in externals if fold(name) not in linked]:
+                self.problems.append(f"the Destination of {name} has no effect, link it to a terminating gateway")
+                del externals[name]
+        return externals
 
     async def _collect_upstreams(self, upstreams: Iterable[Upstream], common: Inputs) -> list[tuple[Upstream, Destination]]:
         found = []
@@ -223,7 +240,7 @@ class Collector:
         return self._collect_chain(name, overrides)
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
-        chain = self._get_value(self._watch(reads.read_chain, self._caller, name, overrides))
+        chain = self._get_valid(self._watch(reads.read_chain, self._caller, name, overrides))
         if chain is None:
             return None
         has_choice = len(chain.targets) > 1
@@ -330,7 +347,7 @@ class Collector:
         intentions = self._get_value(self._watch(reads.read_intentions, self._caller, name))
         endpoints: dict[str, list[Endpoint]] = {}
         if external := defaults.get(fold(name), {}).get("Destination"):
-            for address in external["Addresses"]:
+            for address in list_destination_addresses(external):
                 host = get_destination_name(address, service_host(domain, common.datacenter, name))
                 endpoints[host] = [Endpoint(address, external["Port"], is_healthy=True, weight=1)]
         else:
@@ -375,6 +392,11 @@ def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Pro
     """Return the effective settings of a service, and the reasons why it must pass no traffic."""
     proxy, own = merge_defaults(service, entries), entries.get((_SERVICE_DEFAULTS, get_service_name(service)), {})
     return proxy, list(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": own.get("RateLimits")}))
+
+
+def _is_local_service(upstream: Upstream, datacenter: str) -> bool:
+    is_service = upstream.destination_type != "prepared_query"
+    return is_service and upstream.datacenter in ("", datacenter) and not upstream.destination_peer
 
 
 def _list_subsets(resolver: Json) -> list[tuple[str, ResolverSubset]]:

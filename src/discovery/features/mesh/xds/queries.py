@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
 
@@ -38,6 +38,11 @@ class Query(Generic[T]):
         """Whether the token was never allowed to read the value. A later refusal concerns the token, which its stream checks."""
         return self.value is None and self.error is not None and is_lasting_refusal(self.error)
 
+    @property
+    def is_invalid(self) -> bool:
+        """Whether the servers have answered that there is no value, such as for a chain with contradictory entries."""
+        return self.value is None and self.error is not None and self.error.status == InvalidRequest.status
+
     def get(self) -> T | None:
         """Return the value, or None while the first read runs. Raises the last error if no read has succeeded."""
         if self.value is None and self.error is not None:
@@ -51,7 +56,7 @@ class Query(Generic[T]):
         await follow(
             partial(self._update, read),
             _PACING,
-            lambda error, _: self._publish(self.value, RequestFailed(describe_error(error))),
+            lambda error, _: self._publish(self.value, RequestFailed(describe_error(error), status=error.status)),
             is_refusal=lambda error: self.value is None and is_lasting_refusal(error),
         )
 
