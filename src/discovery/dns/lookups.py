@@ -22,7 +22,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
+from discovery.model.errors import DiscoveryError, NotFound, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.panic_threshold import apply_panic_threshold
@@ -113,7 +113,6 @@ _MAX_RESOLVED_HOSTS: Final = 16
 """Host names that are resolved for one response."""
 _PANIC_CACHE_SECONDS: Final = 1.0
 """Lifetime of a cached response with unhealthy instances. Their metric must continue to rise, and the cache does not count."""
-_NO_PATH_TEXT: Final = NoPathToDatacenter().text
 
 MetaT = TypeVar("MetaT", bound=QueryMeta)
 
@@ -189,7 +188,7 @@ class Resolver:
         try:
             result = await self._find_records(query, lookup, client)
         except DiscoveryError as error:
-            if not _is_unknown_datacenter(error):
+            if not lacks_path(error):
                 raise
             result = LookupResult(NOT_FOUND)
         if result.record_set.groups:
@@ -421,7 +420,7 @@ class Resolver:
         try:
             _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter))
         except DiscoveryError as error:
-            if _is_unknown_datacenter(error):
+            if lacks_path(error):
                 raise
             # After SERVFAIL, a resolver would not ask for the names below, which may have stale data.
             return LookupResult(NO_DATA)
@@ -565,7 +564,3 @@ async def _has_name_below(instances: Sequence[CheckServiceNode], lookup: Service
 def _matches_several_labels(query: PreparedQuery) -> bool:
     """Return whether a template expects a dot in the names that it matches. Any name may then be the end of one of them."""
     return bool(query.template.type) and ("." in query.name or "\\." in query.template.regexp or "[.]" in query.template.regexp)
-
-
-def _is_unknown_datacenter(error: DiscoveryError) -> bool:
-    return isinstance(error, NoPathToDatacenter) or error.text.endswith(_NO_PATH_TEXT)

@@ -154,3 +154,8 @@ def is_moved(error: object) -> bool:
 def is_unknown_method(error: DiscoveryError) -> bool:
     """Return whether a server has refused a call because it lacks the RPC method."""
     return "can't find method" in error.text
+
+
+def lacks_path(error: DiscoveryError) -> bool:
+    """Return whether an error is `NoPathToDatacenter`, also if another agent has returned it."""
+    return error.text.endswith(NoPathToDatacenter().text)

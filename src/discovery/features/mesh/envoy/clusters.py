@@ -236,6 +236,6 @@ def _assign(cluster: str, endpoints: list[Endpoint]) -> Json:
 def build_endpoint(endpoint: Endpoint) -> Json:
     return {
         "endpoint": {"address": build_address(endpoint.host, endpoint.port)},
-        "health_status": "HEALTHY" if endpoint.is_healthy else "UNHEALTHY",
+        "health_status": ("DEGRADED" if endpoint.is_last_resort else "HEALTHY") if endpoint.is_healthy else "UNHEALTHY",
         "load_balancing_weight": endpoint.weight,
     }

@@ -27,6 +27,8 @@ class Endpoint(NamedTuple):
     is_gateway: bool = False
     virtual_address: str = ""
     is_dialed_directly: bool = False
+    is_last_resort: bool = False
+    """Whether a proxy uses it only while no failover target has a healthy instance."""
 
 
 class Destination(msgspec.Struct, frozen=True):

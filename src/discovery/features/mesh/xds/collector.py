@@ -39,6 +39,7 @@ from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD, ResolverSubset
 from discovery.model.discovery_chain import ChainTarget
+from discovery.model.errors import lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
 from discovery.tasks import Pauses
@@ -244,7 +245,16 @@ class Collector:
         if chain is None:
             return None
         has_choice = len(chain.targets) > 1
-        return Destination(chain, {key: self._route_to(target, has_choice=has_choice) for key, target in chain.targets.items()})
+        endpoints = {key: self._route_to(target, has_choice=has_choice) for key, target in chain.targets.items()}
+        for key, target in chain.targets.items():
+            if (found := endpoints[key]) and self._is_cut_off(target):
+                endpoints[key] = [each._replace(is_last_resort=True) for each in found]
+        return Destination(chain, endpoints)
+
+    def _is_cut_off(self, target: ChainTarget) -> bool:
+        """Return whether the datacenter of a target has no reachable server. Its last instances may or may not still run."""
+        error = self._watch(reads.read_endpoints, self._caller, target.service, target.datacenter, target.subset).error
+        return error is not None and lacks_path(error)
 
     def _route_to(self, target: ChainTarget, *, has_choice: bool) -> list[Endpoint] | None:
         """Return the endpoints for a target: its instances, or the mesh gateways that lead to them."""
@@ -261,7 +271,12 @@ class Collector:
             self.problems.append(
                 f"{target.id} is not used: {datacenter} has no mesh gateway that the token of the proxy may read"
             )
-        return [] if query.value is None and query.error else _lead_to(query.value, endpoints)
+        gateways = [] if query.value is None and query.error else _lead_to(query.value, endpoints)
+        if mode == "local" and has_choice:
+            # The token need not be able to read the gateways of the target, so an empty list means nothing.
+            further = self._derive(reads.derive_mesh_gateways, self._caller, target.datacenter).value
+            return _lead_to(gateways, further) if further else gateways
+        return gateways
 
     def _collect_endpoints(
         self, service: str, datacenter: str, subset: ResolverSubset, *, has_choice: bool
