@@ -94,6 +94,8 @@ def _to_record(entry: dict[str, Any]) -> Any:
     if kind not in KINDS:
         return entry
     content = {field: value for field, value in entry.items() if field not in ("CreateIndex", "ModifyIndex")}
+    # The status is computed from other entries too, so it must not change the hash.
+    content |= {"Status": {}} if "Status" in content else {}
     digest = hashlib.blake2b(msgspec.json.encode(content, order="deterministic"), digest_size=_HASH_BYTES).digest()
     shown = {**_EMPTY_BLOCKS.get(kind, {}), **entry, "Hash": int.from_bytes(digest)}
     if upstreams := entry.get("UpstreamConfig"):
