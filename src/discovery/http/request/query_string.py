@@ -34,7 +34,7 @@ class Params(dict[str, list[str]]):
     def __init__(self, query: str = "", lists: tuple[str, ...] | None = ()) -> None:
         """Parse a query string. Raises `InvalidRequest` for an invalid escape or flag, and for contradictory values.
 
-        `lists` are further parameters that may have several values. None: all may.
+        `lists` are further parameters that may have several values. None: all except `token`.
         """
         super().__init__()
         if not query:
@@ -52,7 +52,7 @@ class Params(dict[str, list[str]]):
                     del self[name]
             else:
                 meanings = set(values)
-            if len(meanings) > 1 and lists is not None and name not in _LISTS and name not in lists:
+            if len(meanings) > 1 and name not in _LISTS and (name == "token" if lists is None else name not in lists):
                 raise InvalidRequest(f"Conflicting values for the parameter {go_quote(name)}. Pass it only once.")
 
     # This returns one value like Go's `url.Values.Get`, where `dict.get` returns the list. A wrapper around a dict would satisfy
