@@ -23,7 +23,8 @@ UNCHECKED = {"Meta": {"unchecked": "yes"}}
 PROGRAM = """
 import runpy
 from discovery.features.mesh.entries import rules
-from discovery.features.mesh.envoy import routes
+from discovery.features.mesh.envoy import listeners, routes
+listeners._MAX_HEADERS_KB = 10**6
 check = rules.check_entry
 rules.check_entry = lambda kind, entry: entry.get("Meta") or check(kind, entry)
 build = routes.build_match

@@ -95,7 +95,9 @@ def test_topology_shows_gateways_and_destinations(tab: Tab, agent: Agent) -> Non
         gateway = instance(name)
         gateway["Service"]["Kind"] = kind
         register(agent, gateway)
-    expect(tab.page.locator(".upstreams .remarks")).to_have_text(
+    # Other tests leave intentions for all sources.
+    used = tab.page.locator(".upstreams li", has_not_text="intention only")
+    expect(used.locator(".remarks")).to_have_text(
         ["in far, through mesh gateways (mode local), 1 healthy in dc1", "external destination, through the gateway till-out"]
     )
     expect(tab.page.locator(".callers li").first).to_have_text(re.compile("till-api.*Allowed.*API gateway"))
@@ -104,4 +106,4 @@ def test_topology_shows_gateways_and_destinations(tab: Tab, agent: Agent) -> Non
     expect(tab.page.locator(".centre")).to_contain_text("external destination behind the gateway till-out")
     tab.open(agent, "dc1/services/till-api/topology")
     expect(tab.page.locator(".centre")).to_contain_text("API gateway")
-    expect(tab.page.locator(".upstreams li")).to_have_text([re.compile("till.*Allowed.*1 instance")])
+    expect(used).to_have_text([re.compile("till.*Allowed.*1 instance")])
