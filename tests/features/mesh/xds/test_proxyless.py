@@ -19,7 +19,9 @@ from discovery.acl.authorizer import ALLOW_ALL, Authorizer
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.agent import PROXYLESS_PATH
-from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request
+from discovery.features.mesh.envoy.proxyless import _limit_duration, get_timeout_margin
+from discovery.features.mesh.envoy.values import format_duration
+from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request, decode_full_request
 from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse_lookup
 from discovery.features.mesh.xds.reads import DnsRules
 from discovery.model.errors import InvalidRequest
@@ -165,10 +167,22 @@ def test_hash_policy_and_timeout_apply(mesh: Mesh, client: GrpcClient) -> None:
     balancer = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "User"}]}
     mesh.write("service-resolver", "cache", LoadBalancer=balancer)
     client.expect("cache", "cache-a", "cache-b")
-    assert len(client.sample("cache", 40, "user ann")) == 1
-    mesh.write("service-resolver", "cache", RequestTimeout="50ms")
-    until(lambda: len(client.sample("cache", 40, "user ann")) > 1, "the new resolver")
-    assert "deadline" in client.call("cache", "delay 5").lower()
+    assert list(client.sample("cache", 40, "user ann")) in (["cache-a"], ["cache-b"])
+    mesh.write("service-resolver", "cache", RequestTimeout="900ms")
+    client.expect("cache", "cache-a", "cache-b", header="user ann")
+    until(lambda: "deadline" in client.call("cache", "delay 5").lower(), "the timeout")
+    client.expect("cache", "cache-a", "cache-b", header="user ann")
+
+
+@pytest.mark.parametrize(
+    ("user_agent", "timeout", "milliseconds"),
+    [("gRPC Go", 900, 900), ("gRPC C-core linux", 900, 2900), ("gRPC C-core linux", 0, 0), ("gRPC C-core linux", -1, 0)],
+)
+def test_timeout_is_extended_only_for_clients_that_end_it_early(user_agent: str, timeout: int, milliseconds: int) -> None:
+    request = DiscoveryRequest(type_url=LISTENERS, node={"user_agent_name": user_agent})
+    margin = get_timeout_margin(decode_full_request(request.SerializeToString()).user_agent)
+    route = _limit_duration({"route": {"timeout": format_duration(timeout * 10**6)}}, margin)
+    assert route["route"]["max_stream_duration"] == {"max_stream_duration": format_duration(milliseconds * 10**6)}
 
 
 def test_new_client_gets_the_reason_of_a_failure(mesh: Mesh, program: Sequence[str], client: GrpcClient) -> None:

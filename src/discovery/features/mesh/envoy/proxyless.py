@@ -17,18 +17,28 @@ from .clusters import build_endpoint, get_cluster_name, list_targets, select_end
 from .inputs import Destination, Endpoint, Resources
 from .listeners import build_http_manager
 from .routes import ALL_PATHS, build_route_table, build_routes
-from .values import FROM_AGENT, Json
+from .values import FROM_AGENT, Json, format_duration
 
 _HASHING_POLICIES: Final = ("ring_hash", "maglev")
 _RETRIED_STATUSES: Final = {"cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"}
 
 
-def build_resources(name: str, destination: Destination) -> Resources:
+def get_timeout_margin(user_agent: str) -> float:
+    """Return the seconds to add to the timeouts of a client, by the `user_agent_name` of its node.
+
+    gRPC's C core, which Python uses, ends a call one to two seconds before a timeout that the resolver has given it
+    (grpc/grpc#34547). Without the margin, a timeout of one second fails every call at once.
+    """
+    return 2.0 if user_agent.startswith("gRPC C-core") else 0.0
+
+
+def build_resources(name: str, destination: Destination, timeout_margin: float) -> Resources:
     """Return the resources of `xds:///NAME`. Omit the endpoints that are not known. Raises `ValueError`."""
     # Names with different tags have the same chain, but need clusters of their own.
     chain = replace(destination.chain, customization_hash=quote(name))
     chain = replace(chain, nodes={key: _lower_hashed_headers(_resolve_methods(node)) for key, node in chain.nodes.items()})
-    resources = Resources(listeners={name: _build_listener(name, [_limit_duration(route) for route in build_routes(chain)])})
+    routes = [_limit_duration(route, timeout_margin) for route in build_routes(chain)]
+    resources = Resources(listeners={name: _build_listener(name, routes)})
     resources.problems += [f"{setting} has no effect without a proxy" for setting in sorted(set(_find_ignored_settings(chain)))]
     for node in chain.nodes.values():
         if node.resolver is None:
@@ -107,10 +117,13 @@ def _lower_hashed_headers(node: ChainNode) -> ChainNode:
     return replace(node, load_balancer={**node.load_balancer, "HashPolicies": policies})
 
 
-def _limit_duration(route: Json) -> Json:
-    """Copy the timeout of a route to the field that gRPC reads."""
-    timeout = route.get("route", {}).get("timeout")
-    return {**route, "route": {**route["route"], "max_stream_duration": {"max_stream_duration": timeout}}} if timeout else route
+def _limit_duration(route: Json, margin: float) -> Json:
+    """Copy the timeout of a route to the field that gRPC reads. Zero means no limit, so it gets no margin."""
+    if (timeout := route.get("route", {}).get("timeout")) is None:
+        return route
+    seconds = float(timeout.removesuffix("s"))
+    limit = format_duration(round((seconds + margin) * 1e9) if seconds else 0)
+    return {**route, "route": {**route["route"], "max_stream_duration": {"max_stream_duration": limit}}}
 
 
 def _find_ignored_settings(chain: Chain) -> Iterator[str]:

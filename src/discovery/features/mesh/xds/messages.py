@@ -72,6 +72,7 @@ class Request(NamedTuple):
     error: str | None = None
     token: str = ""
     has_resources: bool = False
+    user_agent: str = ""
 
 
 class Response(NamedTuple):
@@ -112,6 +113,7 @@ def decode_full_request(data: bytes) -> Request:
         error=request.error_detail.message if request.HasField("error_detail") else None,
         token=metadata["token"].string_value if "token" in metadata else "",
         has_resources=bool(request.version_info),
+        user_agent=request.node.user_agent_name,
     )
 
 

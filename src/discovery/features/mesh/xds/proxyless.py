@@ -22,7 +22,7 @@ from discovery.acl.identity import TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.dns.names import ServiceLookup, Zones, classify
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint
-from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources
+from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources, get_timeout_margin
 from discovery.model.dns_name import parse_name
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.tasks import BackgroundTasks, Pauses
@@ -86,7 +86,13 @@ def parse_lookup(name: str, domain: str) -> ServiceLookup:
 
 
 async def _resolve(
-    queries: QuerySet, previous: _Resolution | None, caller: reads.Caller, name: str, rules: reads.DnsRules, reads_nodes: bool
+    queries: QuerySet,
+    previous: _Resolution | None,
+    caller: reads.Caller,
+    name: str,
+    rules: reads.DnsRules,
+    reads_nodes: bool,
+    timeout_margin: float,
 ) -> _Resolution | None:
     """Return the resources of a name, or None while they are unknown. Raises `DiscoveryError` if that is due to an error."""
     lookup = parse_lookup(name, rules.domain)
@@ -111,7 +117,8 @@ async def _resolve(
         return None
     problems = {f"query failed, will retry: {error}" for error in queries.list_errors()}
     problems |= {f"{key} is not used: peers are not supported" for key in chain.targets.keys() - targets.keys()}
-    resolution = await asyncio.get_running_loop().run_in_executor(THREAD, _build, name, Destination(chain, endpoints), previous)
+    destination = Destination(chain, endpoints)
+    resolution = await asyncio.get_running_loop().run_in_executor(THREAD, _build, name, destination, timeout_margin, previous)
     if resolution.empty and not reads_nodes:
         problems.add("no healthy instance is visible; the token needs service:read on the services, and node:read on their nodes")
     problems |= resolution.problems
@@ -124,9 +131,9 @@ async def _resolve(
     return resolution._replace(problems=frozenset(problems))
 
 
-def _build(name: str, destination: Destination, previous: _Resolution | None) -> _Resolution:
+def _build(name: str, destination: Destination, timeout_margin: float, previous: _Resolution | None) -> _Resolution:
     try:
-        resources = build_resources(name, destination)
+        resources = build_resources(name, destination, timeout_margin)
     except ValueError as error:
         resources = build_closed_resources(name)
         resources.problems.append(f"all calls fail: {error}")
@@ -164,6 +171,7 @@ class _Session:
         self._errors: dict[str, DiscoveryError] = {}
         self._nonces = map(str, count(1))
         self._own_token = stream.metadata.token
+        self._timeout_margin = 0.0
         self._has_resources = False
         self._keeps_instances_until = 0.0
         self._waits_until = asyncio.get_running_loop().time() + _WAITING_SECONDS
@@ -186,6 +194,8 @@ class _Session:
 
     def _apply(self, request: Request) -> None:
         self._own_token = self._own_token or request.token
+        # Only the first request of a stream must describe the client.
+        self._timeout_margin = self._timeout_margin or get_timeout_margin(request.user_agent)
         if (subscription := self._subscriptions.get(request.type)) is None:
             return
         if len(request.subscribe) > (limit := MAX_LISTENERS if request.type == LISTENERS else _MAX_CLUSTERS):
@@ -289,7 +299,8 @@ class _Session:
             except DiscoveryError as error:
                 errors[name] = error.with_traceback(None)
                 continue
-            query = self._queries.derive(_resolve, caller, name, rules, authorizer.allows_all(NODE, Access.READ))
+            reads_nodes = authorizer.allows_all(NODE, Access.READ)
+            query = self._queries.derive(_resolve, caller, name, rules, reads_nodes, self._timeout_margin)
             if query.value is not None:
                 self._resolutions[name] = query.value
             elif query.error is not None:
