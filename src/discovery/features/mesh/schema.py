@@ -35,9 +35,7 @@ from discovery.model.requests import (
     Request,
 )
 from discovery.model.timestamp import Timestamp
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
-from discovery.model.virtual_ips import IndexedVirtualIps as IndexedVirtualIps
-from discovery.model.virtual_ips import ServiceVirtualIps as ServiceVirtualIps
+from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, IndexedVirtualIps, VirtualIp
 
 
 class CaRoot(Record, frozen=True, kw_only=True):

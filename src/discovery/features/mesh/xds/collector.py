@@ -42,6 +42,7 @@ from discovery.model.discovery_chain import ChainTarget
 from discovery.model.errors import lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
+from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_services
 from discovery.tasks import Pauses
 
 from . import reads
@@ -51,7 +52,6 @@ T = TypeVar("T")
 Build: TypeAlias = Callable[[], Resources]
 """Function that returns the resources of a proxy. Any thread may call it. Raises `ValueError`."""
 
-_SERVICE_DEFAULTS: Final = "service-defaults"
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
 _ALL_INSTANCES: Final = ResolverSubset()
 _MANY_UPSTREAMS: Final = 1000
@@ -174,7 +174,7 @@ class Collector:
         was_complete, self.is_complete = self.is_complete, True
         services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
         decisions = self._get_value(self._watch(reads.read_decisions, self._caller, self._name))
-        defaults = self._read_entries(_SERVICE_DEFAULTS)
+        defaults = self._read_entries(SERVICE_DEFAULTS)
         names = []
         if decisions is not None and self.is_complete:
             for_others = decisions.get(WILDCARD, self._allows_by_default)
@@ -206,9 +206,7 @@ class Collector:
         # If the token may not read the entry with the link, the traffic must still not avoid the gateway.
         if not externals or not self._authorizer.allows_all(SERVICE, Access.READ):
             return externals
-        linked = {
-            fold(link["Name"]) for entry in self._read_entries(TERMINATING).values() for link in entry.get("Services") or ()
-        }
+        linked = {fold(name) for entry in self._read_entries(TERMINATING).values() for name in list_linked_services(entry)}
         if self.is_complete and WILDCARD not in linked:
             for name in [name for name in externals if fold(name) not in linked]:
                 self.problems.append(f"the Destination of {name} has no effect, link it to a terminating gateway")
@@ -330,7 +328,7 @@ class Collector:
 
     async def _collect_terminating(self) -> Build | None:
         entry = self._read_entry(TERMINATING, self._name)
-        defaults, resolvers = self._read_entries(_SERVICE_DEFAULTS), self._read_entries("service-resolver")
+        defaults, resolvers = self._read_entries(SERVICE_DEFAULTS), self._read_entries("service-resolver")
         links = {fold(link["Name"]): link for link in entry.get("Services") or ()}
         if wildcard := links.pop(WILDCARD, None):
             names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
@@ -384,7 +382,7 @@ class Collector:
         resolvers, terminating = self._read_entries("service-resolver"), self._read_entries(TERMINATING)
         if (common := self._collect_common(None)) is None:
             return None
-        names = names | {link["Name"] for entry in terminating.values() for link in entry.get("Services") or ()} - {WILDCARD}
+        names = names | {name for entry in terminating.values() for name in list_linked_services(entry)} - {WILDCARD}
         domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
         subsets = [(label, name, subset) for name in names for label, subset in _list_subsets(resolvers.get(fold(name), {}))]
         for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
@@ -405,7 +403,7 @@ class Collector:
 
 def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Proxy, list[str]]:
     """Return the effective settings of a service, and the reasons why it must pass no traffic."""
-    proxy, own = merge_defaults(service, entries), entries.get((_SERVICE_DEFAULTS, get_service_name(service)), {})
+    proxy, own = merge_defaults(service, entries), entries.get((SERVICE_DEFAULTS, get_service_name(service)), {})
     return proxy, list(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": own.get("RateLimits")}))
 
 

@@ -183,14 +183,12 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
 async def read_endpoints(
     index: int, caller: Caller, service: str, datacenter: str, subset: ResolverSubset
 ) -> tuple[int, list[Endpoint]]:
-    request = r.ServiceSpecificRequest(service_name=service, connect=True, **caller.build_options(index, datacenter))
-    reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    index, nodes = await _read_health(index, caller, service, datacenter, connect=True)
     # A terminating gateway applies the filter itself, to the instances behind it.
-    gateways = [node for node in reply.nodes if node.service.kind == TERMINATING]
-    instances = [node for node in reply.nodes if node.service.kind != TERMINATING] if gateways else reply.nodes
+    gateways = [node for node in nodes if node.service.kind == TERMINATING]
+    instances = [node for node in nodes if node.service.kind != TERMINATING] if gateways else nodes
     instances = [*await _select_subset(service, subset, instances), *gateways]
-    is_remote = datacenter != caller.datacenter
-    return reply.index, await _to_endpoints(instances, only_passing=subset.only_passing, is_remote=is_remote)
+    return index, await _to_endpoints(instances, only_passing=subset.only_passing, is_remote=datacenter != caller.datacenter)
 
 
 async def _select_subset(service: str, subset: ResolverSubset, instances: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
