@@ -25,6 +25,7 @@ _UPSTREAMS: dict[str, list[dict[str, str]]] = {
 _ENTRIES: list[dict[str, Any]] = [
     {"Kind": "service-defaults", "Name": "api", "Protocol": "http"},
     {"Kind": "service-defaults", "Name": "virtual", "Protocol": "http"},
+    {"Kind": "service-defaults", "Name": "consul", "Protocol": "http"},
     {"Kind": "service-resolver", "Name": "virtual", "Redirect": {"Service": "api"}},
     {"Kind": "service-defaults", "Name": "batch", "Mode": "transparent"},
     {"Kind": "ingress-gateway", "Name": "edge", "Listeners": [{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}]},
@@ -93,6 +94,10 @@ def test_callers_have_the_decisions_of_the_intention_check(client: Agent, name: 
     for source, _, action in callers[:-1]:
         check = client.http("GET", f"/v1/connect/intentions/check?source={source}&destination={name}&token={_ROOT}")
         assert action == ("allow" if check["Allowed"] else "deny")
+
+
+def test_wildcard_of_an_ingress_gateway_omits_the_servers(client: Agent) -> None:
+    assert [caller["Name"] for caller in read(client, "consul")["Callers"]] == ["web", "*"]
 
 
 def test_transparent_proxies_and_gateways_have_upstreams(client: Agent) -> None:

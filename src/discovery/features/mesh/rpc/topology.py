@@ -20,12 +20,13 @@ from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import DiscoveryError
 from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.identifiers import fold
-from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
 from discovery.model.requests import ServiceDumpRequest
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
 from discovery.state.central_settings import CentralSettings
+from discovery.state.config_entries import list_linked_services
 from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN, related_services
 from discovery.tasks import Pauses, in_batches
 
@@ -157,7 +158,8 @@ class _TopologyReader:
 
     def _exposes(self, gateway: dict[str, Any], name: str) -> bool:
         """Return whether an ingress gateway has a listener for a service. A wildcard covers only its own protocol."""
-        listed = (each for each in list_gateway_services(gateway, [name]) if fold(each.service.name) == fold(name))
+        services = list_gateway_services(gateway, {name} - {CONSUL_SERVICE})
+        listed = (each for each in services if fold(each.service.name) == fold(name))
         return any(not each.from_wildcard or each.protocol == self._compile(name, "").protocol for each in listed)
 
     # --- Upstreams ----------------------------------------------------------------------------------------------------
@@ -190,8 +192,7 @@ class _TopologyReader:
     def _list_gateway_upstreams(self) -> Iterator[Upstream]:
         for kind in (INGRESS, TERMINATING):
             if entry := self._find_entry(kind, self._name):
-                listed = (service for part in entry.get("Listeners") or [entry] for service in part.get("Services") or ())
-                yield from (Upstream(destination_name=service["Name"]) for service in listed)
+                yield from (Upstream(destination_name=name) for name in list_linked_services(entry))
         yield from (Upstream(destination_name=name) for name in self._list_routed(self._name))
 
     def _find_mode(self, upstream: Upstream, target: _Target) -> str:
