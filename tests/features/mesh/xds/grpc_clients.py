@@ -24,11 +24,18 @@ GRPCIO: Final = (sys.executable, str(PROGRAMS / "main.py"))
 
 
 def add_instance(mesh: Mesh, service_id: str, **fields: object) -> int:
-    """Start and register an instance that replies with its ID, and return its port. `api-v1-a` is an `api` with the tag `v1`."""
+    """Start and register an instance that replies with its ID, and return its port. `api-v1-a` is an `api` with the tag `v1`.
+
+    The header `delay 5` delays the reply by five seconds. With `fail INTERNAL*2`, the first two attempts of a call fail.
+    """
     name, *tags = service_id.split("-")[:2]
 
     def reply(_: bytes, context: grpc.ServicerContext) -> bytes:
-        time.sleep(float(dict(context.invocation_metadata()).get("delay", 0)))
+        headers = dict(context.invocation_metadata())
+        time.sleep(float(headers.get("delay", 0)))
+        status, _, count = headers.get("fail", "OK*0").partition("*")
+        if (attempt := int(headers.get("grpc-previous-rpc-attempts", 0)) + 1) <= int(count):
+            context.abort(grpc.StatusCode[status], f"attempt {attempt} failed")
         return bytes(StringValue(value=service_id).SerializeToString())
 
     handler = grpc.method_handlers_generic_handler("test.Instance", {"Name": grpc.unary_unary_rpc_method_handler(reply)})

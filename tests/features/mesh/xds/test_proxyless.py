@@ -174,6 +174,30 @@ def test_hash_policy_and_timeout_apply(mesh: Mesh, client: GrpcClient) -> None:
     client.expect("cache", "cache-a", "cache-b", header="user ann")
 
 
+def test_router_retries_only_the_listed_statuses(mesh: Mesh, program: Sequence[str], client: GrpcClient) -> None:
+    add_instance(mesh, "retry-a")
+    mesh.write("service-defaults", "retry", Protocol="grpc")
+    client.expect("retry", "retry-a")
+    for status in ("cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"):
+        header = f"fail {status.upper().replace('-', '_')}"
+        assert "attempt 1 failed" in client.call("retry", f"{header}*1")
+        mesh.write("service-router", "retry", Routes=[{"Destination": {"RetryOn": [status], "NumRetries": 2}}])
+        until(lambda: client.call("retry", f"{header}*2") == "retry-a", f"two retries after {status}")  # noqa: B023
+        assert "attempt 3 failed" in client.call("retry", f"{header}*3")
+    mesh.write("service-router", "retry", Routes=[{"Destination": {"RetryOn": ["internal"], "NumRetries": 9}}])
+    last = 5 if program == GRPCIO else 10
+    until(lambda: f"attempt {last} failed" in client.call("retry", "fail INTERNAL*10"), "the last attempt")
+
+
+def test_redirect_and_only_passing_apply(mesh: Mesh, client: GrpcClient) -> None:
+    for service_id, status in (("new-a", "passing"), ("new-b", "warning")):
+        add_instance(mesh, service_id, Check=passing_check(service_id) | {"Status": status})
+    mesh.write("service-resolver", "old", Redirect={"Service": "new"})
+    client.expect("old", "new-a", "new-b")
+    mesh.write("service-resolver", "new", DefaultSubset="well", Subsets={"well": {"OnlyPassing": True}})
+    client.expect("old", "new-a")
+
+
 @pytest.mark.parametrize(
     ("user_agent", "timeout", "milliseconds"),
     [("gRPC Go", 900, 900), ("gRPC C-core linux", 900, 2900), ("gRPC C-core linux", 0, 0), ("gRPC C-core linux", -1, 0)],
@@ -279,7 +303,8 @@ def test_client_verifies_the_tls_port(tmp_path: Path, program: Sequence[str]) ->
         agent.start().ready()
         add_instance(mesh, "web-a")
         GrpcClient(mesh, program, f"-grpc-ca-file={authority.file}").expect("web", "web-a")
-        assert GrpcClient(mesh, program).call("web").startswith("error")
+        for flags in ([], [f"-grpc-ca-file={Authority(tmp_path, 'other').file}"]):
+            assert GrpcClient(mesh, program, *flags).call("web").startswith("error")
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)])
