@@ -185,6 +185,8 @@ def test_gateway_verifies_the_external_server(mesh: Mesh, tmp_path: Path) -> Non
 
 
 def test_wildcard_serves_the_built_in_proxy(mesh: Mesh) -> None:
+    mesh.write("terminating-gateway", "exit", Services=[{"Name": "ext"}])
+    mesh.expect(REFUSED, DB)
     mesh.write("terminating-gateway", "exit", Services=[{"Name": "*"}])
     mesh.add_service("edge-1", Upstreams=[mesh.upstream("db", port := new_port())])
     command = mesh.command("-sidecar-for=edge-1", f"-token={mesh.create_token('edge')}", proxy="proxy")
@@ -267,7 +269,8 @@ def test_no_request_gets_around_an_unsupported_protection(mesh: Mesh) -> None:
 def test_missing_certificate_closes_only_its_listener(mesh: Mesh, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     context = ssl.create_default_context(cafile=authority.file)
-    texts, paths = ([*authority.issue(name, f"{name}.example", "late.example")] for name in ("inline", "file"))
+    # The client would accept these certificates for the closed listeners, so that only the gateway can refuse those.
+    texts, paths = (authority.issue(name, f"{name}.example", "late.example", "lost.example") for name in ("inline", "file"))
     mesh.write("inline-certificate", "inline", Certificate=Path(texts[0]).read_text(), PrivateKey=Path(texts[1]).read_text())
     mesh.write("file-system-certificate", "file", Certificate=paths[0], PrivateKey=paths[1])
     mesh.write("file-system-certificate", "lost", Certificate=paths[0], PrivateKey=str(tmp_path / "lost"))
@@ -294,7 +297,7 @@ def test_tcp_listener_has_one_route_and_may_use_the_port_of_the_check(mesh: Mesh
     with mesh.entry("tcp-route", "db", Parents=[{"Name": "edge"}], Services=[{"Name": "db"}]):
         mesh.expect("db", TCP)
         mesh.expect("db", EDGE)
-        with mesh.entry("tcp-route", "second", Parents=[{"Name": "edge", "SectionName": "l0"}], Services=[{"Name": "forbidden"}]):
+        with mesh.entry("tcp-route", "second", Parents=[{"Name": "edge", "SectionName": "l0"}], Services=[{"Name": "db"}]):
             mesh.expect(REFUSED, TCP)
             assert mesh.get(EDGE) == "db"
         mesh.expect("db", TCP)
@@ -315,17 +318,20 @@ def test_small_share_is_divided_by_its_splitter(mesh: Mesh) -> None:
         mesh.entry("http-route", "shop", **route(rule("/", {"Name": "ext"}, {"Name": "admin", "Weight": 199}))),
     ):
         for subset in ("ext-v1", "ext-v2"):
-            until(lambda: subset in sample(mesh, HTTP, 200), subset)  # noqa: B023
+            # A subset gets one of 400 requests. Their number must not depend on the speed of the machine.
+            until(lambda: any(subset in sample(mesh, HTTP, 200) for _ in range(40)), subset)  # noqa: B023
 
 
 def test_closed_listener_refuses_open_connections_and_spares_its_port(mesh: Mesh) -> None:
     invalid = [{"Port": HTTP, "Hostname": host} for host in ("a.example", "A.example", "a\nb")]
     listen(mesh, {"Port": HTTP}, *invalid)
     with mesh.entry("http-route", "shop", **route(rule("/"))), mesh.connect(HTTP) as connection:
-        mesh.expect("403", HTTP, Host="a.example")
         until(lambda: request(connection) == "ext-v1", "the valid listener")
+        mesh.expect("403", HTTP, Host="a.example")
+        opened = connection.sock
         listen(mesh, {"Port": HTTP, "Override": {"JWT": {"Providers": [{"Name": "login"}]}}})
-        until(lambda: request(connection) == "403", "the refusal", 5)
+        until(lambda: request(connection) == "403", "the refusal")
+        assert connection.sock is opened
 
 
 def test_protection_outlasts_a_change_of_protocol(mesh: Mesh) -> None:

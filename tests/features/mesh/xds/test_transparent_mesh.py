@@ -268,6 +268,8 @@ def test_dialed_directly_opens_the_address_of_an_instance(mesh: HostedMesh) -> N
 @pytest.mark.parametrize("name", DESTINATIONS)
 def test_destination_is_reached_through_the_gateway_if_allowed(mesh: HostedMesh, name: str) -> None:
     protocol, address, _ = DESTINATIONS[name]
+    for host in (WEB, DB):
+        wait_for("unknown /", partial(call_unknown, mesh, host))
     with mesh.entry("mesh", "mesh", TransparentProxy={"MeshDestinationsOnly": True}):
         for host in (WEB, DB):
             wait_for(REFUSED, partial(call_unknown, mesh, host))
