@@ -1,6 +1,7 @@
 """Logins with OpenID Connect through a client agent, at a provider that can misbehave."""
 
 import asyncio
+import subprocess
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -345,21 +346,27 @@ def test_command_ignores_foreign_redirects(agent: Agent, provider: FakeProvider,
 def test_logs_and_archives_have_no_secret_or_code(cluster: Cluster, agent: Agent, provider: FakeProvider, tmp_path: Path) -> None:
     server = cluster.servers[0]
     flags = ("-duration=1s", "-interval=1s", "-capture=logs", "-capture=agent", f"-output={tmp_path}/debug", f"-token={ROOT}")
-    with programs.start("debug", *flags, address=f"{server.address}:{HTTP_PORT}") as command:
 
-        def log_in() -> bool:
-            body = begin(agent, provider)
-            agent.http("GET", f"/ui/oidc/callback?state={body['State']}&code={body['Code']}")
-            assert finish(agent, begin(agent, provider) | {"Code": body["Code"]})[0] == 403
-            assert finish(agent, body)[0] == 200
-            return command.poll() is not None
+    def log_in(command: subprocess.Popen[str]) -> bool:
+        body = begin(agent, provider)
+        agent.http("GET", f"/ui/oidc/callback?state={body['State']}&code={body['Code']}")
+        assert finish(agent, begin(agent, provider) | {"Code": body["Code"]})[0] == 403
+        assert finish(agent, body)[0] == 200
+        return command.poll() is not None
 
-        until(log_in, "the archive")
-        assert command.returncode == 0, command.communicate()
-    with tarfile.open(next(tmp_path.glob("debug*.gz"))) as archive:
-        archived = b"".join(file.read() for file in map(archive.extractfile, archive) if file).decode(errors="replace")
+    def record() -> str:
+        """Return the content of an archive, or nothing if a busy machine has completed no login in its second."""
+        with programs.start("debug", *flags, address=f"{server.address}:{HTTP_PORT}") as command:
+            until(lambda: log_in(command), "the archive")
+            assert command.returncode == 0, command.communicate()
+        with tarfile.open(path := next(tmp_path.glob("debug*.gz"))) as archive:
+            text = b"".join(file.read() for file in map(archive.extractfile, archive) if file).decode(errors="replace")
+        path.unlink()
+        return text if "claims of a login" in text else ""
+
+    archived = until(record, "an archive with a login")
     audit = "".join(path.read_text() for path in server.log_file.parent.glob("audit*"))
-    assert ("code=<hidden>" in audit, "claims of a login" in archived) == (True, True)
+    assert "code=<hidden>" in audit
     for text in (archived, audit, server.log(), agent.log()):
         assert not [secret for secret in (SECRET_PART, "eyJ", "Traceback", *provider.codes) if secret in text]
 
