@@ -102,7 +102,7 @@ def test_status_has_the_index_of_its_last_input(harness: StoreHarness) -> None:
     [
         {"Filters": {"Headers": [{"Set": {"Secret": "%ENVIRONMENT(TOKEN)%"}}]}},
         {"ResponseFilters": {"Headers": [{"Add": {"Content-Length": "1"}}]}},
-        {"Filters": {"URLRewrite": {"Path": "relative"}}},
+        {"Filters": {"URLRewrite": {"Path": "/two words"}}},
         {"Matches": [{"Path": {"Match": "regex", "Value": "("}}]},
     ],
 )

@@ -303,10 +303,11 @@ def test_tcp_listener_has_one_route_and_may_use_the_port_of_the_check(mesh: Mesh
         mesh.expect("db", TCP)
 
 
-def test_rewrite_cannot_leave_its_folder(mesh: Mesh) -> None:
+@pytest.mark.parametrize("folder", ["/public/", "relative/"])
+def test_rewrite_cannot_leave_its_folder(mesh: Mesh, folder: str) -> None:
     listen(mesh, {"Port": HTTP})
-    with mesh.entry("http-route", "shop", **route(rule("/a", Filters={"URLRewrite": {"Path": "/public/"}}))):
-        mesh.expect("ext-v1/public/x", HTTP, "/ax")
+    with mesh.entry("http-route", "shop", **route(rule("/a", Filters={"URLRewrite": {"Path": folder}}))):
+        mesh.expect(f"ext-v1/{folder.strip('/')}/x", HTTP, "/ax")
         assert {mesh.get(HTTP, path) for path in ("/a../admin", "/a%2e%2E/admin", "/a.%2e/admin", "/a..\\admin")} == {"404"}
 
 

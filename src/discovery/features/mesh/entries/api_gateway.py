@@ -175,9 +175,6 @@ class RequestMatch(Part, frozen=True, kw_only=True):
 class URLRewrite(Part, frozen=True, kw_only=True):
     path: str = ""
 
-    def validate(self) -> None:
-        require_absolute_paths(self, "path")
-
 
 class RetryFilter(Part, frozen=True, kw_only=True):
     num_retries: int = 0

@@ -236,8 +236,10 @@ def _convert_rule(rule: Json, match: Json, service: Json) -> Json:
     """Return the route of a `service-router` for a match and a service of a rule. The filters of the service apply last."""
     filters = [part.get("Filters") or {} for part in (rule, service)]
     settings = filters[0] | {name: value for name, value in filters[1].items() if value}
+    path = (settings.get("URLRewrite") or {}).get("Path")
     destination = omit_unset(
-        PrefixRewrite=(settings.get("URLRewrite") or {}).get("Path"),
+        # Consul accepts a path without the first slash, but no request can have one.
+        PrefixRewrite=path and "/" + path.removeprefix("/"),
         RequestHeaders=_merge_header_changes(filters),
         ResponseHeaders=_merge_header_changes([part.get("ResponseFilters") or {} for part in (rule, service)]),
         **(settings.get("RetryFilter") or {}),
