@@ -173,8 +173,10 @@ class Request(NamedTuple):
     def list_params(self) -> list[tuple[str, str]]:
         params = dict(self.params)
         if "cached" in params or self.path.startswith("agent/"):
-            # Consul's cache fails if it is still empty at the end of the wait. With the index 1, there is no wait.
-            params |= {name: value for name, value in (("index", "1"), ("wait", "30s")) if name in params}
+            # Consul's cache fails if it is still empty at the end of the wait. So name an index below that of the result,
+            # which is 1 for what has never existed, and in 1.8.7 also for another letter case.
+            index = "0" if self.path.endswith(("none", NO_ID, "WEB", "N1")) else "1"
+            params |= {name: value for name, value in (("index", index), ("wait", "30s")) if name in params}
         elif "index" in params:
             # No data changes, so a blocking query ends only at its timeout.
             params["wait"] = "1ms"

@@ -32,6 +32,7 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"(catalog/services|config/[a-z-]+)\?.*filter=": ((), "the servers of 1.8.7 ignore the filter"),
     r".*[?&]merge-central-config": ((CONSUL_CLIENT, OUR_CLIENT), "1.8.7 lacks the parameter"),
     r"health/ingress/.*tag=": ((), "Consul's servers return the instances of the service instead of its gateways"),
+    r"health/(?=.*passing=true).*near=": ((CONSUL_CLIENT,), "Consul's clients change the order when they remove instances"),
     r"health/services|operator/(usage|autopilot/state)|connect/intentions/exact": ((CONSUL_CLIENT,), "1.8.7 lacks the route"),
     r"(acl/token|connect/ca/roots).*[?&](expanded|servicename|pem)": ((CONSUL_CLIENT,), "1.8.7 lacks the parameter"),
     r"acl/policy/(name/none|.*dead)": ((CONSUL_CLIENT,), "1.8.7 returns 403 for an unknown policy"),
@@ -44,7 +45,7 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 """Requests for which Consul 1.8.7 may differ, by pattern: the mixed clusters that may have its result instead, and the reason."""
 NOT_SENT: Final = {
     r"query/.*near=none": "the order is random",
-    r"connect/intentions/.*dead.*token=.*dead": "the servers of 1.8.7 look for the intention before they check the token",
+    r"(connect/intentions|query)/.*dead.*token=.*dead": "the servers of 1.8.7 look for the object before they check the token",
     r"operator/keyring.*dc=none": "Consul's servers list the keys of all datacenters, whichever one is named",
     r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers refuse two filters, but 1.8.7 sees only one",
 }
@@ -113,7 +114,11 @@ class Target(NamedTuple):
             and "consistent" not in request.params
         ):
             request = Request(request.path, {name: value for name, value in request.params.items() if name != "cached"})
-        status, headers, data = self.agent.status_of("GET", "/v1/" + fill_in(str(request), self.ids))
+        try:
+            status, headers, data = self.agent.status_of("GET", "/v1/" + fill_in(str(request), self.ids))
+        except OSError as error:
+            error.add_note(f"{request} at the {type(self.agent).__name__} {self.agent.name}, with READS_SEED={SEED}")
+            raise
         if status != 200:
             return create_failure(request, status)
         # A cache may have read with any level.
