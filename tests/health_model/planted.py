@@ -103,7 +103,7 @@ LIKELY_SEEDS: Final = {
     "range-trusts-stuck-server": 74,
     "filter-matches-missing-key": 20,
     "registration-ends-maintenance": 53,
-    "new-tags-reverted": 19,
+    "new-tags-reverted": 0,
     "bad-disk-keeps-leading": 59,
     "slow-disk-keeps-leading": 33,
     "former-server-stays": 80,
