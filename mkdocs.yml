@@ -94,6 +94,7 @@ nav:
           - cloud-join.md
       - Secure:
           - security.md
+          - limits.md
           - certificates.md
           - access-control.md
           - single-sign-on.md
