@@ -1,0 +1,1 @@
+"""Tests of the work that a request can cause."""
