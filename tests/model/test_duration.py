@@ -27,8 +27,8 @@ SECOND = 10**9
         ("1.s", SECOND),
         ("1h1h", 7200 * SECOND),
         ("0.1234567891s", 123_456_789),
-        ("0.3" + "0" * 5000 + "s", 3 * SECOND // 10),
-        ("0" * 5000 + "1s", SECOND),
+        ("0.3" + "0" * 60 + "s", 3 * SECOND // 10),
+        ("0" * 62 + "1s", SECOND),
         ("2562047h47m16.854775807s", 2**63 - 1),
         ("-2562047h47m16.854775808s", -(2**63)),
     ],
@@ -53,7 +53,7 @@ def test_parse_returns_nanoseconds(text: str, nanoseconds: int) -> None:
         ("1S", 'unknown unit "S" in duration "1S"'),
         ("2562047h47m16.854775808s", 'invalid duration "2562047h47m16.854775808s"'),
         ("99999999999h", 'invalid duration "99999999999h"'),
-        ("9" * 5000 + "s", f'invalid duration "{"9" * 5000}s"'),
+        ("9" * 63 + "s", f'invalid duration "{"9" * 63}s"'),
         ("\u0663s", 'invalid duration "\u0663s"'),
         ("1" * 60 + "..", f'invalid duration "{"1" * 60}.."'),
     ],
@@ -62,6 +62,14 @@ def test_parse_rejects_invalid_text_with_go_message(text: str, message: str) -> 
     with pytest.raises(InvalidDuration) as error:
         Duration.parse(text)
     assert str(error.value) == f"time: {message}"
+
+
+@given(st.sampled_from(["0s", "0", "9", "1ns", ".", "µ"]), st.integers(65, 100_000))
+def test_parse_refuses_a_long_text_without_repeating_it(part: str, count: int) -> None:
+    text = part * count + "1s"
+    with pytest.raises(InvalidDuration) as error:
+        Duration.parse(text)
+    assert str(error.value) == f"the duration has {len(text)} characters, and the limit is 64"
 
 
 @pytest.mark.parametrize(

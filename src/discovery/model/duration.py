@@ -2,6 +2,9 @@
 
 The format is an optional sign and a sequence of numbers with the units ns, us, µs, ms, s, m and h. Source: Consul's documentation
 of the configuration and the API.
+
+The format allows any number of parts, and each costs time. So the parser refuses long texts. Release 0.3.0 and Consul have no
+such limit, so code that reads a stored text must decide what a longer one means.
 """
 
 import re
@@ -10,6 +13,9 @@ from typing import Any, Final, NewType
 
 Nanoseconds = NewType("Nanoseconds", int)
 """Duration that requests may give as text, but that responses always show as a number."""
+
+MAX_DURATION_LENGTH: Final = 64
+"""Characters of a duration. The longest that Go prints has 25."""
 
 _UNITS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 _UNITS_WITH_DAYS: Final = {**_UNITS, "d": 24 * _UNITS["h"]}
@@ -27,6 +33,10 @@ class InvalidDuration(ValueError):
     """Text that is not a duration. The message is the one of Go's parser, because clients match it."""
 
 
+class DurationTooLong(InvalidDuration):
+    """Text with more than `MAX_DURATION_LENGTH` characters. Do not repeat it in an error or in the log."""
+
+
 class Duration(int):
     """Duration in nanoseconds. JSON contains it as text, RPC as an integer."""
 
@@ -35,6 +45,8 @@ class Duration(int):
     @classmethod
     def parse(cls, text: str, *, with_days: bool = False) -> "Duration":
         """Return the duration that `text` describes. `with_days` adds the unit `d`. Raises `InvalidDuration`."""
+        if len(text) > MAX_DURATION_LENGTH:
+            raise DurationTooLong(f"the duration has {len(text)} characters, and the limit is {MAX_DURATION_LENGTH}")
         units = _UNITS_WITH_DAYS if with_days else _UNITS
         body = text[1:] if text[:1] in ("+", "-") else text
         sign = -1 if text.startswith("-") else 1

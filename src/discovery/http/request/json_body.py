@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from discovery.model import base64_text
-from discovery.model.duration import Duration, InvalidDuration, Nanoseconds
+from discovery.model.duration import Duration, DurationTooLong, InvalidDuration, Nanoseconds
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.limits import MAX_ELEMENTS, MAX_NESTING
 from discovery.model.records import (
@@ -342,6 +342,8 @@ def decode_duration(value: Any, name: str) -> Duration:
     if type(value) is str:
         try:
             return Duration.parse(value or "0")
+        except DurationTooLong as error:
+            raise DecodeError(f"{name}: {error}") from None
         except InvalidDuration as error:
             raise DecodeError(str(error)) from None
     nanoseconds = _float(value, name)

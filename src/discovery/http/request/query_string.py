@@ -4,7 +4,7 @@ import re
 from typing import Any, Final
 from urllib.parse import quote_plus, unquote_to_bytes
 
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import MAX_DURATION_LENGTH, Duration, DurationTooLong, InvalidDuration
 from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import go_quote, parse_bool
 
@@ -115,7 +115,7 @@ def consistency_options(params: Params, cache_control: str, *, use_cache: bool, 
     if "cached" in params and use_cache:
         fields["use_cache"] = True
     if text := params.get("max_stale"):
-        max_stale = _parse_duration(text, f"Invalid max_stale value {go_quote(text)}")
+        max_stale = _parse_duration(text, f"Invalid max_stale value {go_quote(text[:MAX_DURATION_LENGTH])}")
     elif fields or "leader" in params:
         max_stale = 0
     if max_stale > 0:
@@ -135,6 +135,8 @@ def _parse_duration(text: str, error_text: str) -> int:
     """Parse a duration that must not be negative, and return it in nanoseconds."""
     try:
         duration_ns = int(Duration.parse(text))
+    except DurationTooLong as error:
+        raise InvalidRequest(f"{error_text}: {error}") from None
     except InvalidDuration:
         raise InvalidRequest(error_text) from None
     if duration_ns < 0:

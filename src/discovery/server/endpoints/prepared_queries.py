@@ -17,7 +17,7 @@ from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.distance import sort_by_distance
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
@@ -356,7 +356,7 @@ def _validate_query_ttl(text: str) -> None:
     try:
         ttl = Duration.parse(text)
     except InvalidDuration as error:
-        raise InvalidRequest(f"Invalid prepared query: Bad DNS TTL '{text}': {error}") from None
+        raise InvalidRequest(f"Invalid prepared query: Bad DNS TTL '{text[:MAX_DURATION_LENGTH]}': {error}") from None
     if ttl < 0:
         raise InvalidRequest(f"Invalid prepared query: DNS TTL '{int(ttl)}', must be >=0")
 

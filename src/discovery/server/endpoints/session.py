@@ -2,7 +2,6 @@
 
 import uuid
 from functools import partial
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -10,10 +9,11 @@ from discovery.acl.permissions import SESSION
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.records import Session
 from discovery.model.requests import IndexedSessions, SessionSpecificRequest
+from discovery.model.session_ttl import SESSION_TTL_MAX
 from discovery.server.access.call import READ, WRITE, Call, Rule, keep, when_selecting
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
@@ -21,8 +21,6 @@ from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
 from discovery.state.lookup import is_uuid
 from discovery.tasks import runtime
-
-SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
 
 def install(server: ServerContext, timers: SessionTimers) -> None:
@@ -105,7 +103,7 @@ def _validate_session_ttl(ttl_min: Duration, text: str) -> None:
     try:
         ttl = Duration.parse(text)
     except InvalidDuration as error:
-        raise InvalidRequest(f"Session TTL '{text}' invalid: {error}") from None
+        raise InvalidRequest(f"Session TTL '{text[:MAX_DURATION_LENGTH]}' invalid: {error}") from None
     if ttl and not ttl_min <= ttl <= SESSION_TTL_MAX:
         limits = f"[{ttl_min}={SESSION_TTL_MAX}]"
         # Patroni recognizes this text only with status 500, and then raises its TTL.

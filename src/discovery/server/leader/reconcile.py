@@ -53,6 +53,7 @@ from discovery.model.server_members import (
     find_servers,
     parse_server,
 )
+from discovery.model.session_ttl import read_session_ttl
 from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
@@ -65,7 +66,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from . import propose
 from .member_queue import DRAIN_TIME, MemberQueue
 from .new_servers import NewServers
-from .session_timers import parse_ttl
 
 _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
@@ -83,7 +83,10 @@ _DEAD_OUTPUT: Final = "Agent not live or unreachable"
 
 def has_ttl_session(store: StateStore, node: str) -> bool:
     """Return whether a node has a session that outlasts the failure of its agent, and that a program expects to last its TTL."""
-    return any(parse_ttl(each) > 0 and SERF_CHECK_ID not in check_ids(each) for each in store.sessions.list_for_node(node).value)
+    return any(
+        read_session_ttl(each.ttl) > 0 and SERF_CHECK_ID not in check_ids(each)
+        for each in store.sessions.list_for_node(node).value
+    )
 
 
 class Reconciler:

@@ -8,18 +8,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from discovery.model.duration import Duration
 from discovery.model.records import Session
+from discovery.model.session_ttl import read_session_ttl
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
 _TTL_MULTIPLIER = 2
-
-
-def parse_ttl(session: Session) -> float:
-    """Return the TTL of a session in seconds. 0: it never expires."""
-    return Duration.parse(session.ttl).seconds if session.ttl else 0.0
 
 
 class SessionTimers:
@@ -58,7 +53,7 @@ class SessionTimers:
 
     def renew(self, session: Session) -> None:
         """Start the timer of a session, or restart it."""
-        ttl = parse_ttl(session)
+        ttl = read_session_ttl(session.ttl).seconds
         if ttl <= 0:
             return
         running = self._timers.pop(session.id, None)

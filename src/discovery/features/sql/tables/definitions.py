@@ -10,6 +10,7 @@ import msgspec
 from discovery.cli.client import Client
 from discovery.cli.output import get_status, get_type
 from discovery.model.duration import Duration
+from discovery.model.session_ttl import read_session_ttl
 
 from ..results import Row
 from ..types import Column, SqlType
@@ -141,7 +142,7 @@ TABLES: Final[Mapping[str, Table]] = {
         name=_text("Name"),
         node=_text("Node"),
         behavior=_text("Behavior"),
-        ttl=(SqlType.FLOAT8, lambda session: Duration.parse(session["TTL"]).seconds if session["TTL"] else None),
+        ttl=(SqlType.FLOAT8, lambda session: read_session_ttl(session["TTL"]).seconds if session["TTL"] else None),
         lock_delay=(SqlType.FLOAT8, lambda session: Duration(session["LockDelay"]).seconds),
         node_checks=(_TEXTS, lambda session: session.get("NodeChecks") or []),
         service_checks=(_TEXTS, lambda session: [check["ID"] for check in session.get("ServiceChecks") or ()]),

@@ -1,0 +1,18 @@
+"""TTL of a session, which is stored as the text that the client gave."""
+
+from typing import Final
+
+from .duration import Duration, DurationTooLong
+
+SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
+
+
+def read_session_ttl(text: str) -> Duration:
+    """Return the TTL of a stored session. 0: it never expires.
+
+    A text that is too long to parse counts as the largest TTL that it can stand for, so that the session does not expire early.
+    """
+    try:
+        return Duration.parse(text or "0")
+    except DurationTooLong:
+        return SESSION_TTL_MAX if any(digit in text for digit in "123456789") else Duration(0)
