@@ -1,13 +1,20 @@
 """Lookups of healthy instances."""
 
+import ipaddress
 import random
+import re
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from .connection import Connection
+from .connection import Connection, log
 from .runtime import Blocking, blocking, blocking_iterator
 from .watches import ErrorHandler, read, watch
+
+_HOST_NAME: Final = re.compile(r"([\w-]{1,63}\.)*(?!\d+\.?$)[\w-]{1,63}\.?", re.ASCII)
+_INTERFACE: Final = re.compile(r"[\w.-]*", re.ASCII)
+_MAX_HOST_LENGTH: Final = 254
+_MAX_PORT: Final = 65535
 
 
 class NoInstance(LookupError):
@@ -80,17 +87,31 @@ def describe_missing(name: str) -> str:
     )
 
 
+def _is_host(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return len(text) <= _MAX_HOST_LENGTH and bool(_HOST_NAME.fullmatch(text))
+    # Python accepts almost any text as the zone of an IPv6 address.
+    return bool(_INTERFACE.fullmatch(text.partition("%")[2]))
+
+
 def _parse_instances(items: list[Any]) -> list[Instance]:
     instances = []
     for item in items:
         node, service, statuses = item["Node"], item["Service"], {check["Status"] for check in item["Checks"] or ()}
-        if "critical" not in statuses:
+        address, port = service.get("Address") or node["Address"], service.get("Port") or 0
+        # The catalog accepts any text. In a URL, `host/path?` or `user@host` would change the request of the caller.
+        if not _is_host(address) or not 0 <= port <= _MAX_PORT:
+            text = "instance %.300r is left out: expected a host name or an IP address and a port, but it has %.300r and %d"
+            log.warning(text, service["ID"], address, port)
+        elif "critical" not in statuses:
             instances.append(
                 Instance(
                     id=service["ID"],
                     node=node["Node"],
-                    address=service.get("Address") or node["Address"],
-                    port=service.get("Port") or 0,
+                    address=address,
+                    port=port,
                     weight=(service.get("Weights") or {}).get("Warning" if "warning" in statuses else "Passing", 1),
                     tags=tuple(service.get("Tags") or ()),
                     meta=service.get("Meta") or {},

@@ -161,6 +161,38 @@ async def test_url_selects_tag_datacenter_and_port(server: Server, start_backend
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
+async def test_address_in_the_catalog_cannot_change_the_request(server: Server, start_backend, name: str, library: str) -> None:
+    backend, victim = start_backend(), start_backend()
+    server.register(name, backend.port)
+    host = f"127.0.0.1:{victim.port}"
+    forged = [
+        f"{host}/admin?x=",
+        f"{host}?",
+        f"{host}#",
+        f"{host}\\",
+        "user@127.0.0.1",
+        "::1%]@a",
+        "127.0.0.1\n",
+        "a..b",
+        "999.1",
+    ]
+    for number, address in enumerate(forged, 1):
+        server.register(name, number, Address=address, Port=victim.port)
+    client = server.connect_synchronously()
+    async with open_client(library, client) as send:
+        assert {await send(f"http://{name}.service.consul/a") for _ in range(20)} == {backend.port}
+    assert victim.requests == []
+    assert [instance.port for instance in client.services.instances(name)] == [backend.port]
+
+
+def test_lookup_returns_host_names_and_ip_addresses(server: Server, name: str) -> None:
+    addresses = {"10.0.0.1", "fd00::1", "fe80::1%eth0", "db", "shop_db-1.example.com.", "1.example"}
+    for port, address in enumerate(addresses, 1):
+        server.register(name, port, Address=address)
+    assert {instance.address for instance in server.connect_synchronously().services.instances(name)} == addresses
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
 async def test_refused_request_goes_to_another_instance(server: Server, start_backend, name: str, library: str) -> None:
     backend = start_backend()
     server.register(name, backend.port)
