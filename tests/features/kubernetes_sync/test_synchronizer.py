@@ -180,15 +180,65 @@ async def test_node_that_something_else_has_taken_is_left_alone(taker: str) -> N
 
 
 @in_virtual_time
-async def test_name_of_a_machine_is_used_only_when_it_is_free() -> None:
+async def test_refused_service_does_not_get_the_name_by_waiting() -> None:
     cluster, _, catalog = await start_with_one_pod()
     catalog.register("machine", "DB")
-    cluster.apply(service("db", {"service-name": "db"}), endpoints("db", ["10.1.0.2"]))
+    cluster.apply(claim := service("db", {"service-name": "db"}), endpoints("db", ["10.1.0.2"]))
     await asyncio.sleep(2)
     assert catalog.read() == {"web-shop 10.1.0.1"}
     catalog.store.apply([c.Deregister(r.DeregisterRequest(node="machine"))])
-    await asyncio.sleep(READ_SECONDS)
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read() == {"web-shop 10.1.0.1"}
+    cluster.delete(claim)
+    await asyncio.sleep(2)
+    cluster.apply(claim)
+    await asyncio.sleep(2)
     assert catalog.read() == {"web-shop 10.1.0.1", "db 10.1.0.2"}
+
+
+@in_virtual_time
+async def test_name_that_was_just_given_up_is_free() -> None:
+    cluster, _, catalog = await start_with_one_pod()
+    catalog.register("machine", "db")
+    await asyncio.sleep(READ_SECONDS)
+    catalog.store.apply([c.Deregister(r.DeregisterRequest(node="machine"))])
+    cluster.apply(service("db", {"service-name": "db"}), endpoints("db", ["10.1.0.2"]))
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-shop 10.1.0.1", "db 10.1.0.2"}
+
+
+@pytest.mark.parametrize(("annotations", "has_suffix"), [({"service-name": "db"}, True), ({}, False)])
+@in_virtual_time
+async def test_chosen_name_yields_to_a_machine_that_returns(annotations: dict[str, str], has_suffix: bool) -> None:
+    cluster, catalog = Kubernetes(), Catalog()
+    cluster.apply(service("db", annotations), endpoints("db", ["10.1.0.2"]))
+    catalog.start(FakeApi(cluster), add_namespace_suffix=has_suffix)
+    await asyncio.sleep(2)
+    assert catalog.read() == {"db 10.1.0.2"}
+    catalog.register("machine", "db")
+    await asyncio.sleep(READ_SECONDS)
+    assert catalog.read() == set()
+
+
+@in_virtual_time
+async def test_name_with_the_namespace_stays_beside_a_later_machine() -> None:
+    _, _, catalog = await start_with_one_pod()
+    catalog.register("machine", "web-shop")
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read() == {"web-shop 10.1.0.1"}
+
+
+@in_virtual_time
+async def test_namespace_gets_its_name_back_after_a_new_installation() -> None:
+    cluster, _, catalog = await start_with_one_pod()
+    cluster.apply(service("web", {"service-name": "web-shop"}, namespace="a"), endpoints("web", ["10.9.0.1"], namespace="a"))
+    await asyncio.sleep(2)
+    cluster.delete(service("web"))
+    await asyncio.sleep(SETTLED_SECONDS)
+    assert catalog.read() == set()
+    cluster.apply(service("web"))
+    await asyncio.sleep(2)
+    assert catalog.read() == {"web-shop 10.1.0.1"}
 
 
 @in_virtual_time

@@ -53,6 +53,8 @@ class Wanted(NamedTuple):
     problems: Sequence[str] = ()
     rank: tuple[bool, str] = (False, "")
     """The lowest gets a free name: a name without an annotation comes first, then the oldest Service."""
+    is_chosen: bool = False
+    """Whether the author of the Service could choose any name, because it need not end with the namespace."""
 
 
 class _Target(NamedTuple):
@@ -123,7 +125,7 @@ def build_wanted(
         # An endpoint is in two slices while it moves from one to the other.
         instances.setdefault(instance.id, instance)
     rank = "service-name" in annotations, service.metadata.creation_timestamp or ""
-    return Wanted(name, instances, tuple(dict.fromkeys(problems)), rank)
+    return Wanted(name, instances, tuple(dict.fromkeys(problems)), rank, is_chosen=rank[0] or not suffix)
 
 
 def _refuse(annotation: str, expected: str) -> Wanted:
@@ -253,11 +255,21 @@ def _is_usable(address: str) -> bool:
     return address not in ("", "0.0.0.0", "::")
 
 
+class Claim(NamedTuple):
+    """Request of a Service for a folded name. A Service that is created again makes a new one."""
+
+    key: Key
+    name: str
+    created_at: str
+
+
 class Admission(NamedTuple):
     holders: dict[str, str]
     """Namespace that has each folded name."""
     refused: set[Key]
     problems: dict[Key, str]
+    lost: set[Claim]
+    """Claims that were refused because the name was in use."""
 
 
 def admit(
@@ -266,34 +278,50 @@ def admit(
     holders: Mapping[str, str],
     foreign: Container[str] | None,
     shared: Sequence[str],
+    lost: Container[Claim] = (),
 ) -> Admission:
     """Decide which Services may use their names. A name belongs to one namespace, or to other nodes, unless it is `shared`.
 
-    `registered` are the Services that have instances with their present name, and `holders` is from the previous decision.
+    `registered` are the Services that have instances with their current name. `holders` and `lost` are from earlier decisions.
     `foreign` has the folded names of the instances on other nodes, or is None if some are hidden.
+
+    A name looks free while its owner is deployed again. So a lost claim stays lost, and because a restart forgets that,
+    a chosen name also yields to other nodes.
     """
-    claims: dict[str, list[Key]] = {}
+    admission, advice = Admission({}, set(), {}, set()), "Choose another name, or add it to shared_names"
+
+    def refuse(claim: Claim, reason: str) -> None:
+        admission.refused.add(claim.key)
+        admission.problems[claim.key] = f"not registered: {reason}"
+
+    claims: dict[str, list[Claim]] = {}
     for key, each in wanted.items():
-        if each.name and not (shared and matches(fold(each.name), shared)):
-            claims.setdefault(fold(each.name), []).append(key)
-    admission, advice = Admission({}, set(), {}), "Choose another name, or add it to shared_names"
-    for name, keys in claims.items():
-        first = min(keys, key=lambda key: (key not in registered, key.namespace != holders.get(name), wanted[key].rank, key))
-        admission.holders[name] = first.namespace
-        for key in keys:
-            if key.namespace != first.namespace:
-                reason = f"the name {name} belongs to the Service {first}. {advice}"
-            elif first in registered:
-                # Otherwise any token for this name could remove the pods from the catalog.
-                if foreign is not None and name in foreign:
-                    admission.problems[key] = f"other nodes have also registered the name {name}. {advice}"
-                continue
-            elif foreign is None:
-                reason = f"cannot tell whether the name {name} is free. Allow the token to read all nodes and services"
-            elif name in foreign:
-                reason = f"other nodes have registered the name {name}. {advice}"
-            else:
-                continue
-            admission.refused.add(key)
-            admission.problems[key] = f"not registered: {reason}"
+        claim = Claim(key, fold(each.name), each.rank[1])
+        if not claim.name or (shared and matches(claim.name, shared)):
+            continue
+        if claim in lost and key not in registered:
+            admission.lost.add(claim)
+        claims.setdefault(claim.name, []).append(claim)
+    for name, rivals in claims.items():
+        first = min(
+            (claim.key for claim in rivals if claim not in admission.lost),
+            key=lambda key: (key not in registered, key.namespace != holders.get(name), wanted[key].rank, key),
+            default=None,
+        )
+        if first:
+            admission.holders[name] = first.namespace
+        for claim in rivals:
+            if first and claim.key.namespace != first.namespace:
+                admission.lost.add(claim)
+                refuse(claim, f"the name {name} belongs to the Service {first}. {advice}")
+            elif foreign is not None and name in foreign:
+                if first in registered and not wanted[claim.key].is_chosen and claim not in admission.lost:
+                    admission.problems[claim.key] = f"other nodes have also registered the name {name}. {advice}"
+                else:
+                    admission.lost.add(claim)
+                    refuse(claim, f"other nodes have registered the name {name}. {advice}")
+            elif claim in admission.lost:
+                refuse(claim, f"the name {name} was in use. If its owner has given it up, create the Service again")
+            elif foreign is None and first not in registered:
+                refuse(claim, f"cannot tell whether the name {name} is free. Allow the token to read all nodes and services")
     return admission

@@ -25,7 +25,7 @@ from discovery.telemetry import Metrics, fields
 from . import FAILING_SECONDS, INSTANCES, PROBLEMS, WRITES
 from .mirror import Mirror, Outage, wait_for
 from .objects import Key
-from .registrations import SOURCE, Admission, Wanted, admit, build_wanted, find_owner
+from .registrations import SOURCE, Admission, Claim, Wanted, admit, build_wanted, find_owner
 
 _log = logging.getLogger(__package__)
 
@@ -73,7 +73,9 @@ class Synchronizer:
             "cannot update the services of Kubernetes in the catalog, will retry", "updating the services of Kubernetes again"
         )
         self._wanted: dict[Key, Wanted] = {}
-        self._admission = Admission({}, set(), {})
+        self._admission = Admission({}, set(), {}, set())
+        self._lost: set[Claim] = set()
+        """Lost claims of the last complete round. A plan within a round may rest on old names."""
         self._node: Node | None = None
         self._own_marks: set[str | int] = set()
         """Cluster IDs and create indexes with which the node has been ours."""
@@ -172,9 +174,13 @@ class Synchronizer:
             await self._refresh_mirror()
             await self._read_names()
             writes = await self._plan()
-        elif not was_read and any(write.verb == "cas" and not self._is_registered(write.owner) for write in writes):
+        elif not was_read and (
+            self._admission.lost - self._lost
+            or any(write.verb == "cas" and not self._is_registered(write.owner) for write in writes)
+        ):
             await self._read_names()
             writes = await self._plan()
+        self._lost = self._admission.lost
         for key in self._pending:
             self._errors.pop(key, None)
         for owner, _, instance in writes:
@@ -223,7 +229,7 @@ class Synchronizer:
                 self._wanted.pop(key, None)
             await pauses.pause_if_due()
         registered, before = set(filter(self._is_registered, self._wanted)), self._admission
-        self._admission = admit(self._wanted, registered, before.holders, self._foreign, self._settings.shared_names)
+        self._admission = admit(self._wanted, registered, before.holders, self._foreign, self._settings.shared_names, self._lost)
         self._pending |= before.refused ^ self._admission.refused
         writes = []
         for key in sorted(self._pending):
