@@ -471,3 +471,14 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryBackupOverdue",instance="bad"}'
       value: 1
+- name: DiscoveryJobMissing
+  interval: 1m
+  input_series:
+  - series: up{job="agents",instance="good"}
+    values: 1+0x40
+  promql_expr_test:
+  - expr: count by (alertname) (ALERTS{alertstate="firing"})
+    eval_time: 35m
+    exp_samples:
+    - labels: '{alertname="DiscoveryJobMissing"}'
+      value: 1

@@ -24,6 +24,10 @@ scrape_configs:
 # Instances with the tag "metrics", at http://ADDRESS:PORT/metrics. The filter omits sidecars, which inherit the tag.
 # Each server lists them, and Prometheus scrapes each one once. Only the servers receive the token and the certificate.
 - job_name: services
+  # With honor_labels, a service could claim the job "discovery" and raise its alerts.
+  honor_labels: false
+  sample_limit: 20000
+  body_size_limit: 20MB
   relabel_configs:
   - {source_labels: [__meta_consul_service], target_label: service}
   - {source_labels: [__meta_consul_node], target_label: node}

@@ -35,6 +35,23 @@ def test_promtool_accepts_the_files(arguments: str) -> None:
     subprocess.run([str(find("promtool")), *arguments.split()], cwd=FOLDER, check=True)
 
 
+def test_each_selector_names_the_job_of_the_agents() -> None:
+    assert [each for rule in RULES for each in SELECTOR.findall(rule["expr"]) if 'job="discovery"' not in each] == []
+
+
+@needs("promtool")
+def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
+    """The series with which the alerts are tested come from the job `services`, while the agent is healthy."""
+    cases = yaml.safe_load((FOLDER / "alert-tests.yml").read_text().replace('job="discovery"', 'job="services"'))
+    cases["rule_files"] = [str(FOLDER / name) for name in cases["rule_files"]]
+    for case in cases["tests"]:
+        case["input_series"].append({"series": 'up{job="discovery",instance="agent"}', "values": "1+0x60"})
+        for check in case["promql_expr_test"]:
+            check["exp_samples"] = []
+    (tmp_path / "cases.yml").write_text(yaml.safe_dump(cases))
+    subprocess.run([str(find("promtool")), "test", "rules", "cases.yml"], cwd=tmp_path, check=True)
+
+
 def test_each_alert_is_tested_and_documented() -> None:
     names = {rule["alert"] for rule in RULES}
     assert names == {test["name"] for test in yaml.safe_load((FOLDER / "alert-tests.yml").read_text())["tests"]}

@@ -83,6 +83,7 @@ def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start)
     admin = partial(call, server, token=(tmp_path / "operator/management.token").read_text().strip())
     configuration = yaml.safe_load((folder / "prometheus.yml").read_text())
     configuration["global"]["scrape_interval"] = "1s"
+    assert configuration["scrape_configs"][1]["sample_limit"] > 0
     # As with three servers, of which one is down.
     (source,) = sources = configuration["scrape_configs"][1]["http_sd_configs"]
     sources += [source | {"url": source["url"] + "&stale"}, source | {"url": source["url"].replace(host, exporter)}]
@@ -93,7 +94,8 @@ def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start)
             assert admin("PUT", "agent/service/register", service)[0] == 200
         until(lambda: len(admin("GET", "catalog/services")[1]) == 4, "the services and the sidecar")
         with run_prometheus(folder) as address:
-            until(partial(query, address, 'orders{service="web",node="s1"} == 7 and on () up{job="discovery"} == 1'), "scrapes")
+            orders = 'orders{job="services",exported_job="discovery",service="web",node="s1"}'
+            until(partial(query, address, f'{orders} == 7 and on () up{{job="discovery"}} == 1'), "scrapes")
             assert [target["scrapeUrl"] for target in list_targets(address, "services")] == [f"http://{exporter}:{port}/metrics"]
     assert "Authorization" not in headers
     token = (folder / "discovery.token").read_text().strip()
@@ -102,7 +104,7 @@ def test_job_of_init_scrapes_services_with_the_tag(tmp_path: Path, start: Start)
 
 @contextlib.contextmanager
 def run_exporter(host: str) -> Iterator[tuple[int, set[str]]]:
-    """Serve one metric. Yield the port, and the names of the headers that were received so far."""
+    """Serve one metric that claims the agents' job. Yield the port, and the names of the headers that were received so far."""
     headers: set[str] = set()
 
     class Handler(BaseHTTPRequestHandler):
@@ -111,7 +113,7 @@ def run_exporter(host: str) -> Iterator[tuple[int, set[str]]]:
             self.send_response(200)
             self.send_header("Content-Type", "text/plain; version=0.0.4")
             self.end_headers()
-            self.wfile.write(b"orders 7\n")
+            self.wfile.write(b'orders{job="discovery"} 7\n')
 
     with ThreadingHTTPServer((host, 0), Handler) as server, ThreadPoolExecutor(1) as thread:
         thread.submit(server.serve_forever)

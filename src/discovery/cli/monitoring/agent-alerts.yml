@@ -1,4 +1,5 @@
 # Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
+# Every selector names that job, because a scraped service can export any metric.
 # Gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
 groups:
 - name: discovery.rules
@@ -11,6 +12,14 @@ groups:
     annotations:
       summary: Prometheus cannot read the metrics of the agent
       description: Start the agent. If it runs, check the address and the token of Prometheus.
+  - alert: DiscoveryJobMissing
+    expr: absent(up{job="discovery"})
+    for: 30m
+    labels:
+      severity: warning
+    annotations:
+      summary: No target has the job "discovery", so no other alert of the agents can fire
+      description: Give the job of the agents this name, or replace the name in the alert rules.
   - alert: DiscoveryAgentRestarting
     expr: changes(process_start_time_seconds{job="discovery"}[15m]) > 2
     for: 1m
@@ -20,7 +29,7 @@ groups:
       summary: The agent has restarted more than twice in 15 minutes
       description: Read the last log lines before a restart, and check the memory limit.
   - alert: DiscoveryCommitsStalled
-    expr: '{__name__=~"consul_(.+_)?raft_commit_stalled_seconds"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?raft_commit_stalled_seconds"} > 0'
     for: 30s
     labels:
       severity: critical
@@ -28,28 +37,28 @@ groups:
       summary: The leader commits no writes although its followers reply
       description: Check the disks and logs of the followers that "discovery doctor" names.
   - alert: DiscoveryStateDiffers
-    expr: '{__name__=~"consul_(.+_)?state_differing_servers"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?state_differing_servers"} > 0'
     labels:
       severity: critical
     annotations:
       summary: Servers have different data at the same index
       description: Run "discovery operator state compare", which names the server and the command that repairs it.
   - alert: DiscoveryPrimaryReplaced
-    expr: '{__name__=~"consul_(.+_)?replication_primary_replaced"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?replication_primary_replaced"} > 0'
     labels:
       severity: critical
     annotations:
       summary: The primary datacenter is another cluster or an empty one, so this datacenter copies nothing
       description: Run "discovery operator replication status" there, which names the ways to continue.
   - alert: DiscoveryReplicationBehind
-    expr: '{__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?replication_lag_seconds"} > 300'
     labels:
       severity: warning
     annotations:
       summary: A secondary datacenter has not copied {{ $labels.kind }} for five minutes
       description: Run "discovery operator replication status" there, which shows the error.
   - alert: DiscoveryServerUnhealthy
-    expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+    expr: '{job="discovery",__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {job="discovery",__name__=~"consul_(.+_)?server_isLeader"}
       == 1'
     for: 5m
     labels:
@@ -58,7 +67,7 @@ groups:
       summary: A server has failed or is behind the leader
       description: Find it with "discovery operator autopilot state", and read its log.
   - alert: DiscoveryNoFailureTolerance
-    expr: '{__name__=~"consul_(.+_)?autopilot_failure_tolerance"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+    expr: '{job="discovery",__name__=~"consul_(.+_)?autopilot_failure_tolerance"} == 0 and on (job, instance) {job="discovery",__name__=~"consul_(.+_)?server_isLeader"}
       == 1'
     for: 10m
     labels:
@@ -67,7 +76,7 @@ groups:
       summary: The failure of one more server would stop the cluster
       description: Restart or add servers until at least three voters are healthy.
   - alert: DiscoveryMemoryLow
-    expr: 'process_resident_memory_bytes / on (job, instance) {__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} > 0.7'
+    expr: 'process_resident_memory_bytes{job="discovery"} / on (job, instance) {job="discovery",__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} > 0.7'
     for: 5m
     labels:
       severity: warning
@@ -75,7 +84,7 @@ groups:
       summary: The agent uses more than 70% of its memory
       description: Delete data, or give all servers more memory.
   - alert: DiscoveryDiskFilling
-    expr: '{__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
     for: 5m
     labels:
       severity: warning
@@ -83,7 +92,7 @@ groups:
       summary: Less than 1 GiB is free on the disk of a server
       description: Free space on the disk with data_dir, or enlarge it.
   - alert: DiscoveryDiskFull
-    expr: '{__name__=~"consul_(.+_)?raft_disk_low"} == 1'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?raft_disk_low"} == 1'
     for: 1m
     labels:
       severity: critical
@@ -91,7 +100,7 @@ groups:
       summary: A server refuses writes because its disk is almost full
       description: Free space, but delete nothing in data_dir. The server recovers by itself.
   - alert: DiscoveryDiskSlow
-    expr: rate(consul_raft_leader_dispatchLog_sum[5m]) / rate(consul_raft_leader_dispatchLog_count[5m]) > 50
+    expr: rate(consul_raft_leader_dispatchLog_sum{job="discovery"}[5m]) / rate(consul_raft_leader_dispatchLog_count{job="discovery"}[5m]) > 50
     for: 5m
     labels:
       severity: warning
@@ -99,7 +108,7 @@ groups:
       summary: Disk writes of the leader take more than 50 ms on average
       description: Move data_dir to an SSD that no other program keeps busy.
   - alert: DiscoveryAgentOverloaded
-    expr: rate(consul_runtime_loop_lag_sum[5m]) / rate(consul_runtime_loop_lag_count[5m]) > 50
+    expr: rate(consul_runtime_loop_lag_sum{job="discovery"}[5m]) / rate(consul_runtime_loop_lag_count{job="discovery"}[5m]) > 50
     for: 5m
     labels:
       severity: warning
@@ -107,7 +116,7 @@ groups:
       summary: The event loop is more than 50 ms late on average
       description: Check processor and swap. Find busy clients with "discovery monitor -log-level=debug".
   - alert: DiscoveryAgentSaturated
-    expr: '{__name__=~"consul_(.+_)?runtime_saturation"} > 0.8'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?runtime_saturation"} > 0.8'
     for: 5m
     labels:
       severity: warning
@@ -115,7 +124,7 @@ groups:
       summary: Requests wait for the agent most of the time
       description: The metric runtime_busy_client and the page Cluster name the client and the endpoint.
   - alert: DiscoveryRequestsFailing
-    expr: rate(consul_client_rpc_failed[5m]) / rate(consul_client_rpc[5m]) > 0.05
+    expr: rate(consul_client_rpc_failed{job="discovery"}[5m]) / rate(consul_client_rpc{job="discovery"}[5m]) > 0.05
     for: 5m
     labels:
       severity: warning
@@ -123,7 +132,7 @@ groups:
       summary: More than 5% of the calls of a client agent to servers fail
       description: Read its log, and check its tokens and its connection to port 8300.
   - alert: DiscoveryRequestsLimited
-    expr: rate(consul_rpc_rate_limit_exceeded[5m]) + rate(consul_client_rpc_exceeded[5m]) + rate(consul_client_http_exceeded[5m])
+    expr: rate(consul_rpc_rate_limit_exceeded{job="discovery"}[5m]) + rate(consul_client_rpc_exceeded{job="discovery"}[5m]) + rate(consul_client_http_exceeded{job="discovery"}[5m])
       > 0
     for: 10m
     labels:
@@ -132,7 +141,7 @@ groups:
       summary: Clients exceed a limit for requests or connections
       description: Find the client in the log. Correct it, or raise the value in "limits" and reload.
   - alert: DiscoveryGossipDegraded
-    expr: '{__name__=~"consul_(.+_)?memberlist_health_score"} > 2'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?memberlist_health_score"} > 2'
     for: 5m
     labels:
       severity: warning
@@ -141,7 +150,7 @@ groups:
       description: Check the load of the machine, and that port 8301 is open for UDP and TCP.
   # Certificates from auto_encrypt are always short-lived, and the agent renews them.
   - alert: DiscoveryCertificateExpiring
-    expr: '{__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 14'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 14'
     for: 10m
     labels:
       severity: warning
@@ -149,7 +158,7 @@ groups:
       summary: A certificate expires within 14 days
       description: Renew the certificate in the label "file", and reload the agent.
   - alert: DiscoveryMeshRootExpiring
-    expr: '{__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
     for: 10m
     labels:
       severity: warning
@@ -157,7 +166,7 @@ groups:
       summary: The root certificate of the mesh expires within 30 days
       description: Rotate the root in the primary datacenter.
   - alert: DiscoveryMeshIntermediateOverdue
-    expr: '{__name__=~"consul_(.+_)?mesh_intermediate_overdue_seconds"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_intermediate_overdue_seconds"} > 0'
     for: 10m
     labels:
       severity: warning
@@ -165,7 +174,7 @@ groups:
       summary: A secondary datacenter cannot renew its intermediate certificate
       description: Check the connection to the primary datacenter and the replication token. The log of the leader has the reason.
   - alert: DiscoveryMeshLeafOverdue
-    expr: '{__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
     for: 1m
     labels:
       severity: warning
@@ -173,7 +182,7 @@ groups:
       summary: An agent cannot renew the certificate of a service
       description: Check the servers, the token of the service and CSRMaxPerSecond. The log of the agent has the reason.
   - alert: DiscoveryDescriptorsLow
-    expr: process_open_fds{job="discovery"} / process_max_fds > 0.8
+    expr: process_open_fds{job="discovery"} / process_max_fds{job="discovery"} > 0.8
     for: 5m
     labels:
       severity: warning
@@ -181,7 +190,7 @@ groups:
       summary: The agent uses more than 80% of its file descriptors
       description: Raise the limit for open files, or find the client that leaves connections open.
   - alert: DiscoveryHistoryStopped
-    expr: '{__name__=~"consul_(.+_)?history_stopped"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?history_stopped"} > 0'
     for: 5m
     labels:
       severity: warning
@@ -189,7 +198,7 @@ groups:
       summary: The agent cannot record its history
       description: Read the log of the agent. Check the free disk space, the file and the token.
   - alert: DiscoveryBackupFailing
-    expr: '{__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
     for: 5m
     labels:
       severity: warning
@@ -197,7 +206,7 @@ groups:
       summary: The last backup or its command has failed
       description: Read the log of the server, and check the backup directory and the command.
   - alert: DiscoveryBackupOverdue
-    expr: '{__name__=~"consul_(.+_)?backup_overdue_seconds"} > 900'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?backup_overdue_seconds"} > 900'
     for: 5m
     labels:
       severity: warning
@@ -205,7 +214,7 @@ groups:
       summary: A backup is more than 15 minutes late
       description: Check that the server has a leader, and read its log.
   - alert: DiscoveryRangeUnavailable
-    expr: '{__name__=~"consul_(.+_)?ranges_without_leader"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?ranges_without_leader"} > 0'
     for: 1m
     labels:
       severity: critical
@@ -213,7 +222,7 @@ groups:
       summary: A range has no leader, so its keys are unavailable
       description: Start the servers that "discovery range list" shows for it.
   - alert: DiscoveryRangeUnhealthy
-    expr: '{__name__=~"consul_(.+_)?ranges_unhealthy"} > 0'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?ranges_unhealthy"} > 0'
     for: 10m
     labels:
       severity: warning
@@ -221,7 +230,7 @@ groups:
       summary: A replica of a range has failed or is behind its leader
       description: Find it with "discovery range list". Start its server, or add one for the replacement.
   - alert: DiscoveryRangeFilling
-    expr: '{__name__=~"consul_(.+_)?ranges_max_size_usage"} > 0.9'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?ranges_max_size_usage"} > 0.9'
     for: 5m
     labels:
       severity: warning
