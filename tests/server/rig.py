@@ -205,6 +205,19 @@ class Node:
             methods.CATALOG_REGISTER, r.RegisterRequest(node=node, address="10.0.0.1", service=instance, **fields)
         )
 
+    async def register_as_agent(self, member: FakeMember, service: str = "", *, with_node: bool = True) -> Any:
+        """Send the registration that the agent of a member would send."""
+        request = r.RegisterRequest(
+            node=member.name,
+            id=member.tags["id"],
+            address=member.address,
+            tagged_addresses={"lan": member.address},
+            node_meta={"consul-network-segment": ""},
+            service=NodeService(id=service, service=service, port=80) if service else None,
+            skip_node_update=not with_node,
+        )
+        return await self.call(methods.CATALOG_REGISTER, request)
+
     def serf_status(self, node: str) -> str | None:
         """Return the status of a member's `serfHealth` check in this server's catalog."""
         checks: list[HealthCheck] = self.server.store.catalog_reads.node_checks(node).value

@@ -24,7 +24,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import Address, ServerId, expand_wildcard
-from discovery.model.records import AutopilotConfig, Locality
+from discovery.model.records import AGENT_META_KEY, AutopilotConfig, Locality
 from discovery.model.server_members import (
     CAPABILITIES_TAG,
     CONNECT_CA_TAG,
@@ -61,7 +61,7 @@ def node_identity(options: Options, node_id: str) -> NodeIdentity:
         address=options.advertise_addr,
         datacenter=options.datacenter,
         tagged_addresses=dict(options.tagged_addresses),
-        meta={**options.node_meta, "consul-network-segment": "", "consul-version": COMPATIBLE_VERSION},
+        meta={**options.node_meta, AGENT_META_KEY: "", "consul-version": COMPATIBLE_VERSION},
         locality=Locality(region, zone) if region or zone else None,
     )
 

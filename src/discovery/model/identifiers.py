@@ -1,6 +1,7 @@
 """Identifiers: types for those that are easy to confuse, and the comparison of names."""
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
+from ipaddress import IPv6Address
 from typing import Final, NewType, TypeVar
 
 from .errors import DiscoveryError
@@ -102,6 +103,15 @@ def expand_wildcard(hosts: Sequence[str]) -> Sequence[str]:
 def remove_mapped_prefix(host: str) -> str:
     """Return `a.b.c.d` for `::ffff:a.b.c.d`, as which a socket for both families reports an IPv4 peer."""
     return host.removeprefix("::ffff:") if "." in host else host
+
+
+def normalize_host(host: str) -> str:
+    """Return an IPv6 address in the spelling that gossip reports, and any other host unchanged."""
+    try:
+        address = IPv6Address(host.strip("[]").partition("%")[0])
+    except ValueError:
+        return host
+    return str(address.ipv4_mapped or address)
 
 
 def compute_event_index(event_id: str) -> int:

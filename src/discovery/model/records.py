@@ -23,6 +23,8 @@ MAINTENANCE = "maintenance"
 
 SERF_CHECK_ID = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"
+AGENT_META_KEY = "consul-network-segment"
+"""Key that every agent, including Consul's, adds to the metadata of its node. The leader never adds it."""
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 LOST_CHECK_PREFIX = "_lost_check:"
@@ -30,6 +32,11 @@ LOST_CHECK_PREFIX = "_lost_check:"
 PING_CHECK_ID = "externalNodeHealth"
 """ID of the check that reports whether an external node responds, as in consul-esm."""
 _NODE_CHECK_IDS = {fold(check_id): check_id for check_id in (SERF_CHECK_ID, NODE_MAINTENANCE, PING_CHECK_ID)}
+
+
+def is_registered_by_agent(node_meta: dict[str, str] | None) -> bool:
+    """Return whether the metadata of a node comes from its agent."""
+    return AGENT_META_KEY in (node_meta or ())
 
 
 def is_reserved(check_id: str) -> bool:

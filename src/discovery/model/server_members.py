@@ -93,6 +93,11 @@ class ServerMember(msgspec.Struct, frozen=True):
         return join_host_port(self.host, self.port)
 
 
+def id_of(member: Member) -> str:
+    """Return the node ID that a member reports, in lower case. It is empty if the member reports none."""
+    return member.tags.get("id", "").lower()
+
+
 def parse_capabilities(member: Member) -> frozenset[str]:
     return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
 

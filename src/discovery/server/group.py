@@ -6,7 +6,7 @@ A server has the group of the cluster. A range process has one for each of its r
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -15,6 +15,7 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.methods import Method, Reply, Request
+from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -68,6 +69,7 @@ class Group(Generic[IdentitiesT]):
         forward_to_datacenter: ForwardToDatacenter,
         hold_time: float,
         is_main: bool = True,
+        members: Callable[[], Iterable[Member]] = tuple,
         explain_no_leader: Callable[[], str] = str,
         rng: random.Random,
         metrics: Metrics,
@@ -103,6 +105,7 @@ class Group(Generic[IdentitiesT]):
             store,
             finish_entry=replica.finish_entry,
             is_called_by_server=is_called_by_server,
+            members=members,
             requires_key_list=options.access.requires_key_list,
             is_main_group=is_main,
         )

@@ -228,6 +228,7 @@ class Server:
             leader_link=self._leader_link,
             forward_to_datacenter=self._datacenters.call,
             hold_time=options.rpc_hold_time,
+            members=self._gossip.members,
             explain_no_leader=self._explain_no_leader,
             rng=self._rng,
             metrics=self._metrics,

@@ -53,7 +53,7 @@ async def test_member_that_registers_itself_while_it_leaves_is_deregistered_agai
         await wait_for_status(only, "client", "passing")
         cluster.pool.set_status("client", LEFT)
         await wait_until(lambda: "client" not in node_names(only), "the node to be deregistered")
-        await only.register("client", "web", id=node_id(77))
+        await only.register_as_agent(cluster.pool.members["client"], "web")
         await wait_until(lambda: "client" not in node_names(only), "the node to be deregistered again")
 
 
@@ -122,14 +122,10 @@ async def test_reconciliation_preserves_metadata_of_node(tmp_path: Path) -> None
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         member = client_member("client", node_id=node_id(9), address="10.9.9.1")
-        await only.call(
-            methods.CATALOG_REGISTER,
-            r.RegisterRequest(
-                node="client", id=node_id(9), address="10.9.9.2", node_meta={"zone": "a"}, tagged_addresses={"wan": "1.2.3.4"}
-            ),
-        )
         cluster.pool.put(member)
         await wait_for_status(only, "client", "passing")
+        await only.register("client", id=node_id(9), node_meta={"zone": "a"}, tagged_addresses={"wan": "1.2.3.4"})
+        await only.server.duties._reconciler.reconcile_all()
         (node,) = (each for each in join_result(only.server.store.catalog_reads.nodes()).value if each.node == "client")
         assert (node.address, node.meta, node.tagged_addresses) == ("10.9.9.1", {"zone": "a"}, {"wan": "1.2.3.4"})
 

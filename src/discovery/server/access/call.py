@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
+from discovery.model.server_members import Member
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
 from discovery.wire import go_msgpack
@@ -45,6 +46,8 @@ class Call(msgspec.Struct, frozen=True):
     store: StateStore
     finish_entry: Callable[[], Awaitable[None]]
     requires_key_list: bool = False
+    members: Callable[[], Iterable[Member]] = tuple
+    """Returns the members of the LAN pool."""
 
     def allows(self, resource: str, access: Access, name: str = "") -> bool:
         return self.identity.authorizer.allows(resource, access, name)

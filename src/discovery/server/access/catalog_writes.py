@@ -9,7 +9,8 @@ from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck
+from discovery.model.records import SERF_CHECK_ID, HealthCheck, Node
+from discovery.model.server_members import ALIVE, id_of
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, run_in_steps
@@ -91,10 +92,25 @@ def _require_registration(call: Call, rules: RegistrationRules, request: r.Regis
 
 def require_node_change(call: Call, name: str, node_id: str) -> None:
     """Require write access to a node, and to the one that has its id at present, because it would be removed."""
-    require_on_node(call, NODE, WRITE, name)
     present = call.store.catalog.nodes.find_by_id(node_id) if node_id else None
+    if present is not None and present.node != name and _is_renamed(call, present, name):
+        call.require(NODE, WRITE, name)
+        return
+    require_on_node(call, NODE, WRITE, name)
     if present is not None:
         call.require_stored(NODE, WRITE, present.node)
+
+
+def _is_renamed(call: Call, node: Node, name: str) -> bool:
+    """Return whether gossip reports that the agent of a node has returned under a free name. Its token may cover only that name.
+
+    This permits no more than a false report that the agent has left.
+    """
+    catalog = call.store.catalog
+    if catalog.find_node(name) not in (None, node) or catalog.find_check(node.node, SERF_CHECK_ID) is None:
+        return False
+    names = {member.name for member in call.members() if member.status == ALIVE and id_of(member) == node.id.lower()}
+    return names == {name}
 
 
 # --- Deregistration ---------------------------------------------------------------------------------------------------

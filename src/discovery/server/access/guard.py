@@ -1,6 +1,6 @@
 """Application of the rules to each request that this server executes."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from functools import partial
 from typing import Any, NoReturn
@@ -15,6 +15,7 @@ from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
+from discovery.model.server_members import Member
 from discovery.state.store import StateStore
 from discovery.tasks import authors, interrupted_by, release_in_steps
 
@@ -46,6 +47,7 @@ class Guard:
         *,
         finish_entry: Callable[[], Awaitable[None]],
         is_called_by_server: Callable[[], bool],
+        members: Callable[[], Iterable[Member]] = tuple,
         requires_key_list: bool = False,
         is_main_group: bool = True,
     ) -> None:
@@ -54,6 +56,7 @@ class Guard:
         self._finish_entry = finish_entry
         self._is_called_by_server = is_called_by_server
         self._requires_key_list = requires_key_list
+        self._members = members
         self._is_main_group = is_main_group
 
     async def execute(
@@ -140,7 +143,7 @@ class Guard:
             return None
         if identity.accessor_id == UNKNOWN_ACCESSOR:
             return None
-        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list)
+        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
 
     async def _check(self, rule: Rule, request: Any) -> Call:
         call = await self._identify(getattr(request, "token", ""), request)
@@ -150,7 +153,7 @@ class Guard:
     async def _identify(self, token: str, request: Any = None) -> Call:
         identity = await self._resolver.resolve(token)
         await self._finish_entry()
-        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list)
+        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
 
     async def require(self, token: str, resource: str, access: Access) -> None:
         """Check a request that is not an RPC method. Raises `TokenUnknown` and `PermissionDenied`."""

@@ -16,9 +16,19 @@ from discovery.model import requests as r
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold
+from discovery.model.identifiers import fold, normalize_host
 from discovery.model.query import QueryResult
-from discovery.model.records import ANY, CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode, misuses_reserved_id
+from discovery.model.records import (
+    ANY,
+    SERF_CHECK_ID,
+    CheckServiceNode,
+    HealthCheck,
+    Node,
+    NodeService,
+    ServiceNode,
+    is_registered_by_agent,
+    misuses_reserved_id,
+)
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.service_rules import GATEWAYS
 from discovery.model.virtual_ips import without_virtual_ips
@@ -195,10 +205,24 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
+    _require_own_node(server.store, request)
     if not server.store.is_registered(command.request):
         await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
+    """Refuse to add an agent's services to a node that only gossip has placed at another address. Raises `InvalidRequest`.
+
+    After a false report that the agent has left, any member can take its name. The error makes the agent register its node again.
+    """
+    node = store.catalog.find_node(request.node)
+    if node is None or not request.skip_node_update or request.address in ("", node.address):
+        return
+    is_from_gossip = not is_registered_by_agent(node.meta) and store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
+    if is_from_gossip and is_registered_by_agent(request.node_meta) and normalize_host(request.address) != node.address:
+        raise InvalidRequest(f'Node "{request.node}" has another address than its agent. Register the node first.')
 
 
 async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeService | None]) -> None:

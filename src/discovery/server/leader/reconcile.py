@@ -11,10 +11,11 @@
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
   client, because programs there may still run, and rely on sessions with a TTL.
-- Nodes without the check `serfHealth` are external nodes, and remain unchanged.
+- External nodes remain unchanged. `node_claims` decides which other nodes a member may change.
 
-Gossip may be wrong or forged. A server that still replies in Raft is never removed from the Raft configuration, and keeps its
-address there. Only an operator can remove it (`operator raft remove-peer`). A server that leaves asks for its removal.
+Gossip may be wrong or forged. A server that still replies in Raft is never removed from the Raft configuration or the catalog,
+and keeps its address. Only an operator can remove it (`operator raft remove-peer`). A server that leaves asks for its
+removal.
 
 Source: Consul's documented behaviour.
 """
@@ -51,6 +52,7 @@ from discovery.model.server_members import (
     Member,
     ServerMember,
     find_servers,
+    id_of,
     parse_server,
 )
 from discovery.model.session_ttl import read_session_ttl
@@ -66,6 +68,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from . import propose
 from .member_queue import DRAIN_TIME, MemberQueue
 from .new_servers import NewServers
+from .node_claims import NodeClaims
 
 _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
@@ -134,8 +137,9 @@ class Reconciler:
         self._log = log
         self._ignored_reports: dict[str, str] = {}
         """Latest report of gossip that Raft contradicts, by server id."""
-        self._new_ids: dict[str, tuple[str, float]] = {}
-        """New node IDs of members, by name, and since when the members have them."""
+        self._claims = NodeClaims(store, members, self._find_replying)
+        self._differences: dict[str, tuple[tuple[str, str], float]] = {}
+        """ID and address of each live member whose node has others, by name, and since when the member has them."""
         self._server_ids: dict[str, ServerId] = {}
         """IDs of servers by their folded name. A client that takes over the name may replace the ID in the catalog."""
         self._returned: dict[str, tuple[int, float]] = {}
@@ -171,12 +175,12 @@ class Reconciler:
             await pauses.pause_if_due()
             if self._serf_status(node.node) is not None:
                 await self._log_refusal(node.node, self._remove_unknown_node(node))
-        owners = {(fold(member.name), "" if member.status == ALIVE else _id_of(member)) for member in members}
+        owners = {(member.name, "" if member.status == ALIVE else id_of(member)) for member in members}
         absent = [
             node
             for node in nodes
             if (fold(node.node) in names or node.id in server_ids)
-            and owners.isdisjoint((fold(node.node), each) for each in ("", node.id.lower()))
+            and owners.isdisjoint((node.node, each) for each in ("", node.id.lower()))
         ]
         wait_seconds = await self._fail_absent_nodes(absent)
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
@@ -243,6 +247,8 @@ class Reconciler:
             self._server_ids[fold(member.name)] = server.id
         if member.status != FAILED:
             self._restarting_since.pop(member.name, None)
+        if member.status != ALIVE:
+            self._differences.pop(member.name, None)
         if member.status == ALIVE:
             await self._register_alive(member)
         elif member.status == FAILED:
@@ -262,20 +268,27 @@ class Reconciler:
         if original is not None:
             self._limited_log.error(
                 "two nodes have the same node ID, delete the file node-id in the data_dir of the copied one and restart it",
-                id=_id_of(member),
+                id=id_of(member),
                 node=member.name,
                 address=member.address,
                 other_node=original.name,
             )
-        if original is not None or not self._is_id_confirmed(member):
+        node, seconds = self._find_node(member.name), self._measure_difference(member)
+        has_new_id = node is not None and node.id.lower() not in ("", id_of(member))
+        # A new ID means a new machine, which loses the services of the old one. A live member refutes a forged ID in this time.
+        if original is not None or (has_new_id and seconds < CONFIRMATION_TIME):
             self.queue.postpone(member)
             return
         server = parse_server(member)
+        if server is not None and not await self._add_to_raft(server, member):
+            self.queue.postpone(member)
+        if (refused := self._claims.find_refused(member)) is not None:
+            # The catalog reserves the name of a healthy node, so a new machine can register only if the old one has failed.
+            await self._refuse_claim(member, refused, has_failed=has_new_id or seconds >= _MAX_SYNC_WAIT)
+            return
         if server is None and not await self._remove_former_server(member):
             self.queue.postpone(member)
             return
-        if server is not None and not await self._add_to_raft(server, member):
-            self.queue.postpone(member)
         await self._remove_replaced_node(member)
         request = self._build_registration(member, server)
         if self._awaits_sync(member):
@@ -285,6 +298,21 @@ class Reconciler:
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
         await propose(self._replica, c.Register(request, current_time()))
+
+    async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
+        """Wait for the agent to register the node. If `has_failed`, the node's own agent has lost its name in gossip."""
+        self.queue.postpone(member)
+        self._limited_log.warning(
+            "member differs from the node in the catalog, waiting for its agent to register. If this repeats, give the agent a "
+            "token with node:write, or deregister the node. If the member is not yours, rotate the gossip key",
+            member=member.name,
+            address=member.address,
+            node=node.node,
+            node_address=node.address,
+        )
+        is_healthy = self._serf_status(node.node) == PASSING
+        if has_failed and is_healthy and node.node == member.name and self._find_replying(ServerId(node.id)) is None:
+            await self._register_failure(node.node, node.id, node.address)
 
     async def _remove_former_server(self, client: Member) -> bool:
         """Remove the service `consul` and the vote that a client has had as a server. Return False if that server still replies.
@@ -314,13 +342,13 @@ class Reconciler:
     def _find_former_servers(self, client: Member) -> list[Server]:
         """Return the servers of the Raft configuration whose ID or name a client has, unless gossip knows them elsewhere."""
         node = self._find_node(client.name)
-        ids = {_id_of(client), self._server_ids.get(fold(client.name), "").lower(), node.id.lower() if node is not None else ""}
+        ids = {id_of(client), self._server_ids.get(fold(client.name), "").lower(), node.id.lower() if node is not None else ""}
         found = [server for server in self._replica.configuration.servers if server.id.lower() in ids]
         if not found:
             self._server_ids.pop(fold(client.name), None)
             return []
         servers = find_servers(self._members(), self._datacenter)
-        elsewhere = {each.id for each in servers if each.status == ALIVE or each.id.lower() != _id_of(client)}
+        elsewhere = {each.id for each in servers if each.status == ALIVE or each.id.lower() != id_of(client)}
         return [server for server in found if server.id not in elsewhere]
 
     def _awaits_sync(self, member: Member) -> bool:
@@ -339,36 +367,28 @@ class Reconciler:
 
     def _find_original(self, member: Member) -> Member | None:
         """Return the live member at another address whose place in the catalog a new member would take, with its node ID."""
-        member_id = _id_of(member)
-        if not member_id or self._find_node(member.name) is not None:
+        member_id = id_of(member)
+        stored = self._store.catalog.nodes.find_by_id(member_id) if member_id else None
+        if stored is None or self._find_node(member.name) is not None:
             return None
-        stored = self._store.catalog_reads.node_services(member_id).value
-        if stored is None or stored.node is None:
-            return None
-        name, address = fold(stored.node.node), (member.address, member.port)
+        name, address = fold(stored.node), (member.address, member.port)
         owners = (other for other in self._members() if fold(other.name) == name and other.status == ALIVE)
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
-    def _is_id_confirmed(self, member: Member) -> bool:
-        """Return whether a node of this name has its ID for long enough. A live member refutes a forged ID by then.
-
-        A new ID means a new machine, which loses the services of the old one.
-        """
-        member_id, node = _id_of(member), self._find_node(member.name)
-        if node is None or not node.id or member_id in ("", node.id.lower()):
-            self._new_ids.pop(member.name, None)
-            return True
-        now = runtime.monotonic()
-        known_id, since = self._new_ids.get(member.name, ("", now))
-        if known_id != member_id:
-            self._new_ids[member.name] = member_id, now
-            return False
-        return now - since >= CONFIRMATION_TIME
+    def _measure_difference(self, member: Member) -> float:
+        """Return the seconds for which a member has had its ID and address, if the node of its name has others. Otherwise 0."""
+        node, claim, now = self._find_node(member.name), (id_of(member), member.address), runtime.monotonic()
+        known, since = self._differences.pop(member.name, (claim, now))
+        if node is None or (node.id.lower(), node.address) == claim:
+            return 0.0
+        since = since if known == claim else now
+        self._differences[member.name] = claim, since
+        return now - since
 
     async def _remove_replaced_node(self, member: Member) -> None:
         """Deregister an old node with the member's name. A rebuilt machine has the same name, but a new id and no services."""
         node = self._find_node(member.name)
-        if node is None or not node.id or _id_of(member) in ("", node.id.lower()):
+        if node is None or not node.id or id_of(member) in ("", node.id.lower()):
             return
         if not self._is_alive(node.id):
             self._log.info("node was replaced by a new one with the same name", extra=fields(node=node.node, old_id=node.id))
@@ -393,7 +413,9 @@ class Reconciler:
 
     def _is_registered(self, request: r.RegisterRequest) -> bool:
         stored = self._store.catalog_reads.node_services(request.node).value
-        if stored is None or stored.node is None or (stored.node.id, stored.node.address) != (request.id, request.address):
+        if stored is None or stored.node is None:
+            return False
+        if (stored.node.node, stored.node.id, stored.node.address) != (request.node, request.id, request.address):
             return False
         if request.service is not None:
             service = (stored.services or {}).get(CONSUL_SERVICE)
@@ -433,14 +455,17 @@ class Reconciler:
         """Remove a member from the catalog and from Raft. If this server itself leaves, the next leader removes it."""
         self._returned.pop(member.name, None)
         self._server_ids.pop(fold(member.name), None)
-        if _id_of(member) == self._replica.server_id.lower():
+        self._differences.pop(member.name, None)
+        if id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
         is_kept = self._keeps_server(member.status)
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
-        if member.status == FAILED and has_ttl_session(self._store, member.name):
-            # `reconcile_all` deregisters the node when these sessions have ended.
+        if self._owns_node(member) and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
+            self.queue.postpone(member)
+        elif self._claims.find_refused(member) or (member.status == FAILED and has_ttl_session(self._store, member.name)):
+            # `reconcile_all` deregisters the node when gossip has forgotten the member, and these sessions have ended.
             await self._mark_failed(member)
         elif self._owns_node(member):
             self._log.info("deregistering member", extra=fields(member=member.name, reason=reason))
@@ -451,9 +476,14 @@ class Reconciler:
         await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
 
     def _find_node(self, name: str) -> Node | None:
-        stored = self._store.catalog_reads.node_services(name).value
-        node = stored.node if stored is not None else None
-        return node if node is not None and fold(node.node) == fold(name) else None
+        return self._store.catalog.find_node(name)
+
+    def _find_replying(self, server_id: ServerId) -> Address | None:
+        """Return the address of a server of the Raft configuration that is this one or still replies to it."""
+        known = self._replica.configuration.get(server_id)
+        if known is None or not (server_id == self._replica.server_id or self._has_contact(server_id)):
+            return None
+        return self._address_of(server_id) or known.address
 
     def _owns_node(self, member: Member) -> bool:
         """Return whether the node with the member's name belongs to this member, and not to one that took over the name.
@@ -461,17 +491,15 @@ class Reconciler:
         Gossip lists an agent that has changed the letter case of its name twice. The node then belongs to the new member.
         """
         node = self._find_node(member.name)
-        if node is None or (node.id and _id_of(member) not in ("", node.id.lower())):
+        if node is None or node.node != member.name or node.id.lower() not in ("", id_of(member)):
             return False
         name = fold(member.name)
         twins = (other for other in self._members() if other.name != member.name and fold(other.name) == name)
-        return not any(
-            _id_of(twin) == _id_of(member) and (twin.status == ALIVE or (twin.status == FAILED and twin.name == node.node))
-            for twin in twins
-        )
+        has_successor = any(twin.status == ALIVE and self._claims.find_refused(twin) is None for twin in twins)
+        return self._claims.has_agent(node) and not has_successor
 
     def _is_alive(self, node_id: str) -> bool:
-        return any(member.status == ALIVE and _id_of(member) == node_id.lower() for member in self._members())
+        return any(member.status == ALIVE and id_of(member) == node_id.lower() for member in self._members())
 
     def _serf_status(self, node: str) -> str | None:
         for check in self._store.catalog_reads.node_checks(node).value:
@@ -560,10 +588,6 @@ class Reconciler:
         self._log.info("removing server from the cluster", extra=fields(server=server.name, id=server.id))
         await self._replica.remove_server(server.id)
         return True
-
-
-def _id_of(member: Member) -> str:
-    return member.tags.get("id", "").lower()
 
 
 def _serf_check(node: str, status: str, output: str) -> HealthCheck:

@@ -1,0 +1,73 @@
+"""Decides whether gossip may change a node of the catalog.
+
+A member *claims* the node that has its name, in any letter case, and the node that has its ID. Every holder of the gossip key can
+copy a name and an ID, so neither proves anything. A registration does, because it needs a token with `node:write`. So the rule
+depends on who has written the node:
+
+| node | written by | a member may claim it |
+|---|---|---|
+| external | a caller of the catalog API; it has no check `serfHealth` | never |
+| registered | its agent, which adds the metadata `AGENT_META_KEY` | only at the address that the agent has registered |
+| unregistered | only the leader, because its agent has no token for it | at any address, or such an agent could not move |
+
+An agent that restarts at a new address therefore moves its node itself:
+
+1. Gossip reports the new address. The leader refuses the claim, and looks at it again each second.
+2. The agent finds its old address in the catalog, and registers the node with its token. So do Consul's agents.
+3. The leader now accepts the claim.
+
+A copy of the name and ID stays at step 1. A forged member at the registered address can at most remove the node or change its
+health, as a false report that a member has left does.
+
+It would not be enough to protect the nodes of live members, because a false report makes any member fail.
+"""
+
+from collections.abc import Callable, Iterable
+
+from discovery.model.identifiers import Address, ServerId, normalize_host
+from discovery.model.records import SERF_CHECK_ID, Node, is_registered_by_agent
+from discovery.model.server_members import ALIVE, Member, id_of, parse_server
+from discovery.state.store import StateStore
+
+
+class NodeClaims:
+    """Claims of members to nodes. `find_replying` returns the address at which a server replies in Raft, or None."""
+
+    def __init__(
+        self, store: StateStore, members: Callable[[], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]
+    ) -> None:
+        self._store = store
+        self._members = members
+        self._find_replying = find_replying
+
+    def find_refused(self, member: Member) -> Node | None:
+        """Return a node that the registration of a member would change or remove, although the member may not claim it."""
+        catalog = self._store.catalog
+        claimed = (catalog.find_node(member.name), catalog.nodes.find_by_id(id_of(member)) if id_of(member) else None)
+        return next((node for node in claimed if node is not None and not self._may_claim(member, node)), None)
+
+    def has_agent(self, node: Node) -> bool:
+        """Return whether a node belongs to an agent, and is not an external one."""
+        return is_registered_by_agent(node.meta) or self._store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
+
+    def _may_claim(self, member: Member, node: Node) -> bool:
+        if not self.has_agent(node) or (not id_of(member) and (node.id or node.node != member.name)):
+            return False
+        if (address := self._find_replying(ServerId(node.id))) is not None:
+            server, (host, _, port) = parse_server(member), address.rpartition(":")
+            if server is None or (server.id, server.host, server.port) != (node.id, normalize_host(host), int(port)):
+                return False
+        is_registered = is_registered_by_agent(node.meta)
+        # If a caller of the catalog API changes only the address, the agent does not notice, and the leader has to restore it.
+        addresses = (node.address, (node.tagged_addresses or {}).get("lan", ""))
+        if is_registered and member.address not in map(normalize_host, addresses):
+            return False
+        if node.node == member.name:
+            return True
+        owner = next((each for each in self._members() if each.name == node.node and each.status == ALIVE), None)
+        # After a quick restart under a new name, gossip lists the old name as alive for a few more seconds.
+        return owner is None or (not is_registered and _locate(owner) == _locate(member))
+
+
+def _locate(member: Member) -> tuple[str, str, int]:
+    return id_of(member), member.address, member.port
