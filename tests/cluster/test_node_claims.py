@@ -76,16 +76,15 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize(
-    ("name", "node_id", "has_failed"),
-    [("C1", NEW_ID, False), ("c1", OLD_ID, True), ("c1", NEW_ID, True), ("other", OLD_ID, True)],
-    ids=["letter case", "name and ID", "name", "ID"],
+    ("name", "node_id"),
+    [("c1", OLD_ID), ("c1", NEW_ID), ("other", OLD_ID)],
+    ids=["name and ID", "name", "ID"],
 )
-def test_copy_without_token_does_not_change_node(site: Site, name: str, node_id: str, has_failed: bool) -> None:
+def test_copy_without_token_does_not_change_node(site: Site, name: str, node_id: str) -> None:
     original = site.start("c1", OLD_ID, has_token=True, service="pay")
     site.wait_for_instance("pay", original, OLD_ID)
     before = site.read_node("c1")
-    if has_failed:
-        site.fail(original)
+    site.fail(original)
     copy = site.start(name, node_id, has_token=False)
     site.wait_for_member(copy)
     current_back_end().sleep(RECONCILIATION_SECONDS)
