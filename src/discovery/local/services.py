@@ -33,6 +33,7 @@ from discovery.model.records import (
     is_reserved,
 )
 from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.sizes import require_sizes
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import fields
 
@@ -205,7 +206,10 @@ class LocalState:
 
         `permit` gets the service, its sidecar and their checks. No registration ends a maintenance mode.
         """
+        require_sizes(spec)
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
+        for sidecar in prepared[1:]:
+            require_sizes(sidecar.spec)
         checks = [check for service in prepared for check in service.checks]
         permit([create_node_service(service.spec) for service in prepared], checks)
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
@@ -335,6 +339,7 @@ class LocalState:
 
     def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
         """Register a check through the API. Raises `DiscoveryError`. An invalid definition changes nothing."""
+        require_sizes(spec)
         permit([], [assign_check_id(spec)])
         service = self._registry.services.get(spec.service_id)
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)

@@ -38,6 +38,7 @@ from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
 from .execution.lock_delays import LockDelays
 from .execution.selection import Selection
+from .execution.sizes import RepeatedData
 from .execution.store_reads import LongRead, StoreRead
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
@@ -95,6 +96,7 @@ class GroupContext:
     """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
     assign_virtual_ips: Callable[[], Awaitable[None]] = _do_nothing
     """Waits until the services of the writes so far have their virtual IPs, if that is possible. The mesh sets it."""
+    repeated_data: RepeatedData = field(default_factory=RepeatedData)
 
     def add_read(
         self,

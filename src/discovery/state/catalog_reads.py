@@ -165,7 +165,7 @@ class CatalogReads:
     ) -> QueryResult[list[ServiceNode]]:
         """Return the instances of a service. `connect` ignores `tags`, because a proxy need not have the tags of its service."""
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
-        wanted = () if connect else tags
+        wanted = set(map(fold, () if connect else tags))
         rows = (
             build_service_node(self._nodes.rows[key[0]], self._show(service))
             for key in self._filter_by_node_meta(keys, meta_filters)

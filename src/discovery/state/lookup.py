@@ -1,7 +1,7 @@
 """Comparison of names, ids, metadata and tags, as Consul does it."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from string import hexdigits
 from typing import Final
 
@@ -46,21 +46,18 @@ def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -
     return meta is not None and all(meta.get(key) == value for key, value in wanted.items())
 
 
-def has_tags(tags: Sequence[str], wanted: Sequence[str]) -> bool:
-    """Return whether `tags` contains every tag of `wanted`, ignoring case."""
-    if not wanted:
-        return True
-    present = {fold(tag) for tag in tags}
-    return all(fold(tag) in present for tag in wanted)
+def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:
+    """Return whether `tags` contains every tag of `wanted`, ignoring case. `wanted` is folded."""
+    return not wanted or wanted <= {fold(tag) for tag in tags}
 
 
 def narrow_instances(
     rows: list[CheckServiceNode], tags: Sequence[str], meta: Mapping[str, str] | None, *, connect: bool
 ) -> list[CheckServiceNode]:
     """Return the instances with the tags and the node metadata, or `rows` itself if none are wanted. `connect` ignores `tags`."""
-    wanted = () if connect else tags
-    if not (wanted or meta):
+    if not (meta or (tags and not connect)):
         return rows
+    wanted = set(map(fold, () if connect else tags))
     return [row for row in rows if has_tags(row.service.tags, wanted) and has_meta(row.node.meta, meta)]
 
 

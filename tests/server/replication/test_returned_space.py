@@ -124,8 +124,11 @@ async def test_space_returns_on_an_almost_completely_full_disk(tmp_path: Path) -
 async def test_space_of_data_that_the_estimate_misses_returns_on_a_low_disk(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
-        snapshots, query = only.server.raft_node.snapshots, PreparedQuery(service=QueryService(service="s" * 400_000))
-        requests = (r.PreparedQueryRequest(op="create", query=replace(query, name=f"q{number}")) for number in range(10))
+        snapshots, query = (
+            only.server.raft_node.snapshots,
+            PreparedQuery(service=QueryService(service="s", tags=["t" * 4000] * 25)),
+        )
+        requests = (r.PreparedQueryRequest(op="create", query=replace(query, name=f"q{number}")) for number in range(40))
         ids = [await only.call(methods.PREPARED_QUERY_APPLY, request) for request in requests]
         await snapshots.take()
         for each in ids:

@@ -207,7 +207,8 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     await server.replica.finish_entry()
     _require_own_node(server.store, request)
     if not server.store.is_registered(command.request):
-        await server.propose(command, server.metrics.catalog_register)
+        async with server.repeated_data.admit(server.store.catalog, command.request):
+            await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
 
@@ -306,8 +307,10 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     positions = await _find_changes(server, registrations)
     if not positions:
         return RegisterManyResponse()
-    encoded = [encode_registration(registrations[each]) async for batch in in_batches(positions) for each in batch]
-    result = await server.propose(RegisterMany(encoded, current_time()))
+    changes = [registrations[each] for each in positions]
+    async with server.repeated_data.admit(server.store.catalog, RegisterManyRequest(registrations=changes)):
+        encoded = [encode_registration(each) async for batch in in_batches(changes) for each in batch]
+        result = await server.propose(RegisterMany(encoded, current_time()))
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]

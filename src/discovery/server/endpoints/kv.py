@@ -135,6 +135,11 @@ def _require_known_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
     _require_known_operations(request)
+    async with server.repeated_data.admit(server.store.catalog, request):
+        return await _write_transaction(server, prepare, request)
+
+
+async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
     if server.admit_write is not None:
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
     ops = [op if op.service is None else _without_virtual_ips(op, op.service) for op in request.ops]

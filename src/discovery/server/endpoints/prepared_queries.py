@@ -21,13 +21,13 @@ from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDurat
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
-from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
+from discovery.model.records import CheckServiceNode, NodeService, PreparedQuery, QueryService
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.chunks import join_result
-from discovery.state.lookup import require_uuid
+from discovery.state.lookup import has_meta, require_uuid
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
 from discovery.tasks import runtime
@@ -112,7 +112,7 @@ class PreparedQueryExecutor:
         nodes = self._store.catalog_reads.check_service_nodes(
             wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta
         ).value
-        matching, is_filtered = [node for node in nodes if _matches(node, wanted)], False
+        matching, is_filtered = _filter_matching(nodes, wanted), False
         if self._guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
             selector = r.ServiceSpecificRequest(
@@ -220,13 +220,16 @@ def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str])
     return True
 
 
-def _matches(node: CheckServiceNode, wanted: QueryService) -> bool:
-    tags = {tag.lower() for tag in node.service.tags}
-    for tag in wanted.tags or ():
-        if tag.startswith("!") == (tag.lstrip("!").lower() in tags):
-            return False
-    meta = node.service.meta or {}
-    return all(meta.get(key) == value for key, value in (wanted.service_meta or {}).items())
+def _filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
+    """Return the instances with the tags and the metadata. A tag that begins with `!` must be absent."""
+    required = {tag.lower() for tag in wanted.tags or () if not tag.startswith("!")}
+    excluded = {tag.lstrip("!").lower() for tag in wanted.tags or () if tag.startswith("!")}
+
+    def matches(service: NodeService) -> bool:
+        tags = {tag.lower() for tag in service.tags}
+        return required <= tags and excluded.isdisjoint(tags) and has_meta(service.meta, wanted.service_meta)
+
+    return [node for node in nodes if matches(node.service)]
 
 
 # --- Endpoints ---

@@ -1,6 +1,6 @@
 """Dispatch of RPC methods on a server: decides where a request is executed, and how recent the data of a read must be.
 
-Path of a request, after `selection` has taken its filter and its origin out of it:
+Path of a request, after `sizes` has checked its fields, and `selection` has taken its filter and its origin out of it:
 
 1. A request for a different datacenter is forwarded there.
 2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
@@ -35,6 +35,7 @@ from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_m
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult, is_blocking, reduce_wait, resume_query
+from discovery.model.sizes import is_small
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
@@ -50,6 +51,7 @@ from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
 from .selection import has_selection, read_selected
 from .shared_results import Reading, SharedQuery, SharedResults
+from .sizes import check_sizes
 from .store_reads import LongRead, LongReadLimit, StoreRead, join_rows
 
 RPC_HOLD_TIME = 7.0
@@ -158,6 +160,9 @@ class Dispatcher:
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a request where it belongs. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
+        datacenter = getattr(request, "datacenter", "")
+        if not (method.servers_only or is_small(request)) and datacenter in ("", self.datacenter):
+            await run_in_steps(check_sizes(self._store.catalog, request))
         if has_selection(request, self.datacenter):
             await self._load_method(method)
             read = self.endpoints[method].read if method in self.endpoints else None
@@ -171,7 +176,6 @@ class Dispatcher:
                     datacenter=self.datacenter,
                     coordinates=self._store.coordinates,
                 )
-        datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self.datacenter:
             if method.servers_only:
                 # The receiver would check the address of this server instead of that of the caller.

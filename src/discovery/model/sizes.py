@@ -1,0 +1,122 @@
+"""Limits for each text, list and map of a request. docs/limits.md lists them.
+
+The size of a request alone does not limit its cost, because its fields are multiplied: the name of a node is processed with each
+of its checks, and the tags of a query with each instance. So every field has a limit, and a new field has the default one.
+The limits apply to requests only, and never to the log or a snapshot, which may contain larger objects from earlier releases.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from .errors import TooLarge
+from .limits import MAX_ELEMENTS
+
+MAX_TEXT: Final = 4096
+"""Characters of a name, an ID, an address, a tag, or another short text."""
+MAX_LOOKUP_TEXT: Final = 65_536
+"""Replaces `MAX_TEXT` in a request that only reads or deletes. It allows each name that fits into a URL."""
+MAX_ITEMS: Final = 4096
+"""Elements of a list or map."""
+MAX_JOINED_TEXT: Final = 131_072
+"""Characters of all texts in one list or map, such as the tags of a service."""
+
+_TEXT_LIMITS: Final = {
+    # An agent derives these from the ID or the name of a service.
+    **dict.fromkeys(("HealthCheck.check_id", "HealthCheck.name"), 2 * MAX_TEXT),
+    **dict.fromkeys(("token", "switched_by", "bearer_token", "code", "csr", "http", "header", "args", "script_args"), 65_536),
+    **dict.fromkeys(("key", "prefix", "key_prefix", "prefixes", "fold_below", "start", "cursor"), 1 << 20),
+}
+_ITEM_LIMITS: Final = {
+    # The HTTP API has a lower limit, which some operations do not count towards.
+    "ops": 256,
+    **dict.fromkeys(("RegisterRequest.checks", "registrations"), MAX_ELEMENTS),
+}
+_UNLIMITED: Final = frozenset({
+    # Free texts that are only copied.
+    "output", "notes", "reason", "error", "body", "description", "json_format", "text_format",
+    # Texts and documents whose parsers have their own limits.
+    "filter", "rules", "config", "entry", "arguments", "sidecar_service", "permissions", "CaConfiguration.state",
+    # Lists that servers send, and that are only looked up.
+    "accessor_ids", "policy_ids", "role_ids", "kept",
+})  # fmt: skip
+"""Fields that only the size of the request limits. Each table has names of fields, optionally with the name of their type."""
+
+_encoder: Final = msgspec.msgpack.Encoder(enc_hook=repr)
+
+
+class Excess(NamedTuple):
+    """Field above its limit. `value` is the content of the whole field."""
+
+    value: object
+    error: str
+
+
+def measure_bytes(value: object) -> int:
+    """Return the approximate size of an encoded value. It takes much less time than a visit to each field."""
+    try:
+        return len(_encoder.encode(value))
+    except (ValueError, OverflowError):
+        return len(repr(value))
+
+
+def is_small(value: object) -> bool:
+    """Return whether a value is too small to exceed any limit."""
+    return measure_bytes(value) <= min(MAX_TEXT, MAX_ITEMS)
+
+
+def require_sizes(record: msgspec.Struct) -> None:
+    """Raise `TooLarge` if a field of a record exceeds its limit."""
+    for excess in filter(None, find_excess(record)):
+        raise TooLarge(excess.error)
+
+
+def find_excess(record: msgspec.Struct, max_text: int = MAX_TEXT, path: str = "") -> Iterator[Excess | None]:
+    """Yield each field above its limit, also in nested records. None marks a point at which the caller may pause."""
+    kind = type(record).__name__
+    for field, encoded_name in zip(record.__struct_fields__, record.__struct_encode_fields__, strict=True):
+        value = getattr(record, field)
+        if not value or field in _UNLIMITED or f"{kind}.{field}" in _UNLIMITED or is_small(value):
+            continue
+        name = path + encoded_name
+        if isinstance(value, msgspec.Struct):
+            yield from find_excess(value, max_text, f"{name}.")
+            continue
+        text_limit = max(max_text, _TEXT_LIMITS.get(f"{kind}.{field}") or _TEXT_LIMITS.get(field, 0))
+        item_limit = _ITEM_LIMITS.get(f"{kind}.{field}") or _ITEM_LIMITS.get(field, MAX_ITEMS)
+        if problem := _describe_excess(value, text_limit, item_limit):
+            yield Excess(value, f"Field {name} is too large: it has {problem}")
+        elif isinstance(value, list):
+            for position, item in enumerate(value):
+                if isinstance(item, msgspec.Struct) and not is_small(item):
+                    yield from find_excess(item, max_text, f"{name}[{position}].")
+                yield None
+
+
+def _describe_excess(value: object, text_limit: int, item_limit: int) -> str:
+    """Return how a text, list or map exceeds its limits, or an empty text."""
+    if isinstance(value, str):
+        return f"{len(value)} characters, and the limit is {text_limit}" if len(value) > text_limit else ""
+    if not isinstance(value, list | tuple | dict):
+        return ""
+    if len(value) > item_limit:
+        return f"{len(value)} elements, and the limit is {item_limit}"
+    lengths = [len(text) for text in _list_texts(value)]
+    if max(lengths, default=0) > text_limit:
+        return f"a text of {max(lengths)} characters, and the limit is {text_limit}"
+    joined_limit = max(text_limit, MAX_JOINED_TEXT)
+    return f"{sum(lengths)} characters in all, and the limit is {joined_limit}" if sum(lengths) > joined_limit else ""
+
+
+def _list_texts(value: object) -> Iterator[str]:
+    """Yield the texts of a list or map. Records in a list are left out, because each has its own limits."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            yield key
+            yield from _list_texts(msgspec.structs.astuple(item) if isinstance(item, msgspec.Struct) else item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _list_texts(item)

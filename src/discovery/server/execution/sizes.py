@@ -1,0 +1,174 @@
+"""Limits of requests that depend on the catalog. `model.sizes` has the limits of single fields.
+
+A request may repeat a value above a limit if the catalog already has it. Otherwise an agent could no longer report the status of
+a check that an earlier release has stored, and an operator could not deregister it.
+
+Some data of a registration is repeated. Each check stores the tags of its service, and each instance is returned and touched
+together with its node and the checks of the node. `RepeatedData` limits these products, of which one factor may be stored.
+"""
+
+from collections import Counter
+from collections.abc import AsyncIterator, Generator, Iterator
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from discovery.model import requests as r
+from discovery.model.errors import TooLarge
+from discovery.model.identifiers import fold
+from discovery.model.records import HealthCheck, NodeService
+from discovery.model.sizes import MAX_LOOKUP_TEXT, MAX_TEXT, find_excess, is_small, measure_bytes
+from discovery.state.catalog import Catalog
+from discovery.tasks import run_in_steps
+
+MAX_REPEATED_BYTES: Final = 32 << 20
+_MIN_ROW_BYTES: Final = 256
+"""Size that each change counts at least, because it touches all instances of its node however small it is."""
+_FREE_NODE_BYTES: Final = 16_384
+"""Data of a node that is not counted, so that a usual update of a check is accepted with any number of instances."""
+_FREE_INSTANCES: Final = 1
+"""New instances that are not counted, so that an agent can always register a service."""
+
+
+def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
+    """Raise `TooLarge` if a field of a request exceeds its limit. Other tasks may run between the steps."""
+    is_lookup = isinstance(request, r.QueryOptions) or getattr(request, "op", "").startswith("delete")
+    stored: list[object] | None = None
+    for excess in find_excess(request, MAX_LOOKUP_TEXT if is_lookup else MAX_TEXT):
+        if excess is not None:
+            if stored is None:
+                stored = yield from _list_stored_excess(catalog, request)
+            if excess.value not in stored:
+                raise TooLarge(excess.error)
+        yield
+
+
+def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, None, list[object]]:
+    """Return the values above a limit in the rows of the catalog that a request names."""
+    values: list[object] = []
+    seen: set[int] = set()
+    for each in _list_registrations(request):
+        node = fold(each.node)
+        rows: list[msgspec.Struct | None] = [catalog.nodes.rows.get(node)]
+        if each.service is not None:
+            rows.append(catalog.services.rows.get((node, fold(each.service.id or each.service.service))))
+        for check in _list_checks(each):
+            rows += (
+                catalog.checks.rows.get((node, fold(check.check_id))),
+                catalog.services.rows.get((node, fold(check.service_id))),
+            )
+        for row in rows:
+            if row is not None and id(row) not in seen:
+                seen.add(id(row))
+                values += (excess.value for excess in find_excess(row) if excess is not None)
+            yield
+    return values
+
+
+def _list_registrations(request: object) -> Iterator[r.RegisterRequest]:
+    """Yield the nodes, services and checks that a request names, in the form of registrations."""
+    if isinstance(request, r.RegisterRequest):
+        yield request
+    elif isinstance(request, r.RegisterManyRequest):
+        yield from request.registrations
+    elif isinstance(request, r.DeregisterRequest):
+        yield r.RegisterRequest(
+            node=request.node, service=NodeService(id=request.service_id), check=HealthCheck(check_id=request.check_id)
+        )
+    elif isinstance(request, r.TxnRequest):
+        for op in request.ops:
+            if op.node is not None:
+                node = op.node.node
+                yield r.RegisterRequest(
+                    id=node.id, node=node.node, address=node.address, tagged_addresses=node.tagged_addresses, node_meta=node.meta
+                )
+            if op.service is not None:
+                yield r.RegisterRequest(node=op.service.node, service=op.service.service, skip_node_update=True)
+            if op.check is not None:
+                yield r.RegisterRequest(node=op.check.check.node, check=op.check.check, skip_node_update=True)
+
+
+def _list_checks(request: r.RegisterRequest) -> list[HealthCheck]:
+    return [check for check in (*(request.checks or ()), request.check) if check is not None]
+
+
+class _Additions(NamedTuple):
+    """What a request adds to the catalog. The counters are by folded node name."""
+
+    tag_bytes: int
+    node_bytes: Counter[str]
+    instances: Counter[str]
+
+
+class RepeatedData:
+    """Limit for the data that the registrations of one request repeat. Requests that are not applied yet count as stored."""
+
+    def __init__(self) -> None:
+        self._pending: list[_Additions] = []
+
+    @asynccontextmanager
+    async def admit(self, catalog: Catalog, request: object) -> AsyncIterator[None]:
+        """Return the context in which the leader writes a registration or a transaction. Raises `TooLarge`."""
+        if is_small(request):
+            yield
+            return
+        added = await run_in_steps(_measure_additions(catalog, request))
+        total = added.tag_bytes + sum(self._count_for_node(catalog, node, added) for node in added.node_bytes | added.instances)
+        if total > MAX_REPEATED_BYTES:
+            raise TooLarge(
+                f"Registration is too large: it repeats {total} bytes, and the limit is {MAX_REPEATED_BYTES}. Each check repeats"
+                " the Tags of its service, and each instance repeats its Node with the Checks of the node. Use fewer of them."
+            )
+        self._pending.append(added)
+        try:
+            yield
+        finally:
+            self._pending.remove(added)
+
+    def _count_for_node(self, catalog: Catalog, node: str, added: _Additions) -> int:
+        """Return the bytes of the node's new data in all its instances, and of its other data in the new instances."""
+        total = 0
+        if (new_bytes := added.node_bytes[node] - _FREE_NODE_BYTES) > 0:
+            instances = len(catalog.services.by_node[node]) + sum(each.instances[node] for each in (added, *self._pending))
+            total += new_bytes * instances
+        if added.instances[node] > _FREE_INSTANCES:
+            checks = [catalog.checks.rows[key] for key in catalog.checks.by_instance[node, ""]]
+            other_bytes = measure_bytes((catalog.nodes.rows.get(node), checks))
+            other_bytes += sum(each.node_bytes[node] for each in self._pending)
+            total += max(0, other_bytes - _FREE_NODE_BYTES) * added.instances[node]
+        return total
+
+
+def _measure_additions(catalog: Catalog, request: object) -> Generator[None, None, _Additions]:
+    tag_bytes = 0
+    node_bytes: Counter[str] = Counter()
+    instances: Counter[str] = Counter()
+    tags: dict[tuple[str, str], int] = {}
+    latest: dict[tuple[str, str | None], object] = {}
+
+    def add_version(node: str, check_id: str | None, version: object) -> None:
+        # A bulk request may repeat the node with each instance. Only a change touches the other instances.
+        if latest.get((node, check_id)) != version:
+            latest[node, check_id] = version
+            node_bytes[node] += max(measure_bytes(version), _MIN_ROW_BYTES)
+
+    for each in _list_registrations(request):
+        node = fold(each.node)
+        if not each.skip_node_update:
+            fields = (each.id, each.node, each.address, each.datacenter, each.tagged_addresses, each.node_meta, each.locality)
+            add_version(node, None, fields)
+        if each.service is not None:
+            key = (node, fold(each.service.id or each.service.service))
+            instances[node] += key not in tags and key not in catalog.services.rows
+            tags[key] = measure_bytes((each.service.service, each.service.tags))
+        for check in _list_checks(each):
+            key = (node, fold(check.service_id))
+            if not check.service_id:
+                add_version(node, check.check_id, check)
+            elif key not in tags and (service := catalog.services.rows.get(key)) is not None:
+                tags[key] = measure_bytes((service.service, service.tags))
+            tag_bytes += tags.get(key, 0)
+            yield
+        yield
+    return _Additions(tag_bytes, node_bytes, instances)
