@@ -328,7 +328,7 @@ ENVOY: Final = Action(
         Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
              excludes=(ARGUMENTS,)),
         Flag("envoy-binary", help="Name or path of the Envoy program.", default="envoy"),
-        Flag("admin-bind", help="Address and port of Envoy's admin interface, which has no access control.",
+        Flag("admin-bind", help="Address and port of Envoy's admin interface, which is read-only and shows no secrets.",
              default="localhost:19000"),
         Flag("admin-access-log-path", help="File for the access log of the admin interface.", default="/dev/null"),
         *GRPC_FLAGS,

@@ -17,6 +17,12 @@ from .values import ALL_ADDRESSES, FROM_AGENT, LOOPBACK, Json, build_address, bu
 
 _AGENT_CLUSTER: Final = "local_agent"
 _ADMIN_CLUSTER: Final = "self_admin"
+_ADMIN_PATHS: Final = r"/(ready|stats|stats/prometheus|clusters|listeners|certs|memory)(\?.*)?"
+"""The parts of the admin interface that change nothing and show no secret. Envoy compares the path with its query.
+
+No address could protect the others. The owner of any service chooses where its checks, its sidecar and its terminating gateway
+connect, and can name that address in many ways, also by a host name or a socket file.
+"""
 _CLUSTER_NAME: Final = (
     r"^cluster\.((?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}"
     r"\.{datacenter}\.{routing_type}\.{trust_domain}\.consul\.)"
@@ -67,7 +73,7 @@ def build_bootstrap(inputs: Bootstrap) -> Json:
     log = build_extension("access_loggers.file", "access_loggers.file.v3.FileAccessLog", path=inputs.admin_log)
     interval = config.get("envoy_stats_flush_interval")
     return omit_unset(
-        admin={"address": inputs.admin_address, "access_log": [log]},
+        admin={"address": inputs.admin_address, "access_log": [log], "allow_paths": [{"safe_regex": {"regex": _ADMIN_PATHS}}]},
         node={"id": inputs.proxy_id, "cluster": inputs.service, "metadata": {"namespace": "default", "partition": "default"}},
         layered_runtime={"layers": [{"name": "base", "static_layer": {"re2.max_program_size.error_level": 1048576}}]},
         static_resources=_build_static_resources(inputs),
