@@ -18,6 +18,7 @@ SHOP = 'service_prefix "shop" { policy = "write" }'
 POLICIES = {
     "shop": SHOP + ' service_prefix "" { policy = "read" }',
     "mesh": SHOP + ' mesh = "write"',
+    "gateway": SHOP + ' service "mesh-gateway" { policy = "write" }',
     "services": 'service_prefix "" { policy = "write" }',
     "broad": """
         service_prefix "" { policy = "write" intentions = "write" } node_prefix "" { policy = "write" }
@@ -53,13 +54,13 @@ class Target:
     def send(self, path: str, token: str, body: object = None, method: str = "PUT") -> int:
         return send(self.agent, path, self.tokens[token], body, method)
 
-    def register_proxy(self, token: str, proxy: dict[str, Any]) -> dict[str, int]:
+    def register_proxy(self, token: str, proxy: dict[str, Any], **fields: object) -> dict[str, int]:
         """Register a proxy on all paths, and return the status of each."""
         proxy = {"DestinationServiceName": "shop"} | proxy
-        common = {"ID": "shop-proxy", "Kind": "connect-proxy", "Port": 2, "Proxy": proxy}
+        common = {"ID": "shop-proxy", "Kind": "connect-proxy", "Port": 2, "Proxy": proxy, **fields}
         service = common | {"Service": "shop-proxy"}
         registration = {"Node": "host", "SkipNodeUpdate": True, "Service": service}
-        sidecar = {"Name": "shop", "Port": 1, "Connect": {"SidecarService": {"Proxy": proxy}}}
+        sidecar = {"Name": "shop", "Port": 1, "Connect": {"SidecarService": {"Proxy": proxy, **fields}}}
         return {
             "agent": self.send("agent/service/register", token, common | {"Name": "shop-proxy"}),
             "sidecar": self.send("agent/service/register", token, sidecar),
@@ -206,3 +207,62 @@ def test_raw_settings_from_proxy_defaults_do_not_keep_a_sidecar_out_of_the_catal
     path = f"/v1/catalog/connect/shop-traced?token={ROOT}"
     until(lambda: [row["ServiceProxy"].get("Config") for row in target.agent.http("GET", path)] == [config], "the merged sidecar")
     assert target.register_proxy("shop", {"Config": {"envoy_tracing_json": RAW}}) == everywhere(403)
+
+
+VIRTUAL = {"virtual": {"Address": "169.254.169.254", "Port": 80}}
+DIRECT = {"TransparentProxy": {"DialedDirectly": True}}
+
+
+@pytest.mark.parametrize(
+    ("proxy", "fields"),
+    [({}, {"TaggedAddresses": VIRTUAL}), (DIRECT, {}), (DIRECT, {"Address": "203.0.113.7"})],
+    ids=json.dumps,
+)
+def test_address_for_transparent_proxies_needs_mesh_write(target: Target, proxy: dict[str, Any], fields: dict[str, Any]) -> None:
+    assert target.register_proxy("shop", proxy, **fields) == everywhere(403)
+    assert target.register_proxy("mesh", proxy, **fields) == everywhere(200)
+
+
+def test_virtual_address_needs_mesh_write_only_in_the_mesh(target: Target) -> None:
+    service = {"Name": "shop-native", "Port": 1, "TaggedAddresses": VIRTUAL}
+    assert target.send("agent/service/register", "shop", service) == 200
+    assert target.send("agent/service/register", "shop", service | {"Connect": {"Native": True}}) == 403
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        DIRECT,
+        {"transparent_proxy": {"dialed_directly": "true"}},
+        {"Destination": {"Addresses": ["169.254.169.254"], "Port": 80}},
+        {"destination": {"addresses": ["bank.example"], "port": 443}},
+    ],
+    ids=json.dumps,
+)
+def test_owner_keeps_but_does_not_add_addresses_in_service_defaults(target: Target, fields: dict[str, Any]) -> None:
+    entry = {"Kind": "service-defaults", "Name": "shop-outside"}
+    assert target.send("config", "shop", entry) == 200
+    assert target.send("config", "shop", entry | fields) == 403
+    assert target.send("config", "mesh", entry | fields) == 200
+    assert target.send("config", "shop", entry | fields | {"Protocol": "http"}) == 200
+    assert target.send("config", "shop", entry | {"Destination": {"Addresses": ["bank.example"], "Port": 80}}) == 403
+
+
+def test_operator_lets_a_service_claim_the_addresses_of_its_instances(target: Target) -> None:
+    assert target.send("config", "mesh", {"Kind": "service-defaults", "Name": "shop-direct"} | DIRECT) == 200
+    service = {"Name": "shop-direct", "Address": "203.0.113.7", "Port": 1, "Connect": {"SidecarService": {}}}
+    assert target.send("agent/service/register", "shop", service) == 200
+    path, expected = f"/v1/catalog/connect/shop-direct?token={ROOT}", [DIRECT["TransparentProxy"]]
+    until(
+        lambda: [row["ServiceProxy"].get("TransparentProxy") for row in target.agent.http("GET", path)] == expected, "the sidecar"
+    )
+    assert target.register_proxy("shop", DIRECT) == everywhere(403)
+
+
+@pytest.mark.parametrize(("token", "status"), [("shop", 403), ("mesh", 200), ("gateway", 200)])
+def test_mesh_gateway_needs_more_than_its_own_name(target: Target, token: str, status: int) -> None:
+    gateway = {"Kind": "mesh-gateway", "Port": 8443}
+    service = gateway | {"Service": "shop-wan"}
+    assert target.send("agent/service/register", token, gateway | {"Name": "shop-wan"}) == status
+    assert target.send("catalog/register", token, {"Node": "host", "SkipNodeUpdate": True, "Service": service}) == status
+    assert target.send("txn", token, [{"Service": {"Verb": "set", "Node": "host", "Service": service}}]) == status

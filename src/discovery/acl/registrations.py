@@ -2,6 +2,9 @@
 
 Names of nodes and services are case-insensitive, but a rule grants only its own spelling. A change therefore also needs the
 permission for the spelling that is stored.
+
+Write access to a service covers only the traffic for its name. A setting that attracts other traffic needs `mesh:write`. The
+intentions cannot limit such a setting, because the owner of a service writes those that lead to it.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,6 +20,8 @@ from .identity import Identity
 from .permissions import MESH, NODE, SERVICE, Access
 
 _CODE_EXTENSIONS: Final = ("builtin/lua", "builtin/wasm")
+_MESH_GATEWAY: Final = "mesh-gateway"
+"""The kind of these gateways, and their default name."""
 
 
 class Registered(Protocol):
@@ -67,6 +72,8 @@ class RegistrationRules:
                 self._require_stored_service(owner)
         if not is_removal:
             self._require_raw_settings(service)
+            if self._attracts_other_traffic(service):
+                self._identity.require(MESH, Access.WRITE)
             self._added[fold(node), fold(service_id)] = service.service
 
     def require_check(self, node: str, check_id: str, service_id: str) -> None:
@@ -101,6 +108,24 @@ class RegistrationRules:
             central = list(find_raw_settings(self._registered.list_defaults(proxy.destination_service_name or service.service)))
             if any(setting not in central for setting in settings):
                 self._identity.require(MESH, Access.WRITE)
+
+    def _attracts_other_traffic(self, service: NodeService) -> bool:
+        """Return whether proxies would send a service connections that are not for its name, without an operator's consent."""
+        if service.kind == _MESH_GATEWAY and not self._identity.authorizer.allows(SERVICE, Access.WRITE, _MESH_GATEWAY):
+            return True
+        if (service.kind or service.connect.native) and "virtual" in (service.tagged_addresses or ()):
+            return True
+        proxy = service.proxy
+        if proxy.transparent_proxy is None or not proxy.transparent_proxy.dialed_directly:
+            return False
+        # An agent copies this setting from the config entries, in which it needs `mesh:write` too.
+        return not any(map(is_dialed_directly, self._registered.list_defaults(proxy.destination_service_name)))
+
+
+def is_dialed_directly(entry: Mapping[str, Any]) -> bool:
+    """Return whether a config entry, which may be invalid, lets proxies claim the addresses of their instances."""
+    settings = entry.get("TransparentProxy")
+    return isinstance(settings, Mapping) and bool(settings.get("DialedDirectly"))
 
 
 def find_raw_settings(document: object) -> Iterator[tuple[str, object]]:

@@ -296,6 +296,28 @@ def test_denied_service_is_not_reached_at_any_address(mesh: HostedMesh) -> None:
                     assert mesh.call(host, address, port) == REFUSED, (host, address, port)
 
 
+def test_owner_of_another_service_does_not_capture_outside_connections(mesh: HostedMesh) -> None:
+    token = mesh.create_policy_token("evil", 'service_prefix "evil" { policy = "write" intentions = "write" }')
+    proxy = {"DestinationServiceName": "evil"}
+    service = {"Kind": "connect-proxy", "Service": "evil-proxy", "Address": ADDRESS[EXTERNAL], "Port": 1, "Proxy": proxy}
+    outside = {"Address": ADDRESS[EXTERNAL]}
+    for fields in (
+        {"ID": "evil-1", "TaggedAddresses": {"consul-virtual": outside, "consul-virtual:evil": outside, "Virtual": outside}},
+        {"ID": "evil-2", "TaggedAddresses": {"virtual": outside}},
+        {"ID": "evil-3", "Proxy": proxy | {"TransparentProxy": {"DialedDirectly": True}}},
+    ):
+        body = {"Node": "external", "SkipNodeUpdate": True, "Service": service | fields}
+        mesh.agent.status_of("PUT", f"/v1/catalog/register?token={token}", body)
+    entry = {"Kind": INTENTIONS, "Name": "evil", "Sources": allow("*")}
+    assert mesh.agent.http("PUT", f"/v1/config?token={token}", entry)
+    try:
+        until(lambda: f"{ADDRESS[EXTERNAL]}:1::" in mesh.read_admin("web", "/clusters"), "the new upstream")
+        until(lambda: mesh.read_admin("web", "/stats?filter=total_listeners_warming").endswith(" 0\n"), "the new listener")
+        assert call_unknown(mesh) == "unknown /"
+    finally:
+        mesh.api("DELETE", f"config/{INTENTIONS}/evil")
+
+
 def test_sidecar_ignores_the_name_that_a_denied_client_requests(mesh: HostedMesh) -> None:
     def call(service: str, name: str) -> str:
         return mesh.call(EXTERNAL, ADDRESS[DB], 8080, tls=(mesh.create_context(service), name))

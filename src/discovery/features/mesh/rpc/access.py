@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
-from discovery.acl.registrations import find_raw_settings
+from discovery.acl.registrations import find_raw_settings, is_dialed_directly
 from discovery.features.mesh import schema
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
@@ -34,15 +34,21 @@ def check_entry_change(call: Call) -> None:
         call.require(OPERATOR if request.kind in OPERATOR_KINDS else MESH, WRITE)
     else:
         create_rules(call).require_service_name(request.name)
-        if any(find_raw_settings(request.entry)):
-            call.require(MESH, WRITE)
         stored = call.store.config_entries.get(request.kind, request.name).value
+        if any(find_raw_settings(request.entry)) or _claims_addresses(request.entry or {}, stored or {}):
+            call.require(MESH, WRITE)
         if stored is not None and stored["Name"] != request.name:
             call.require_stored(SERVICE, WRITE, stored["Name"])
         if request.kind in CHAIN_KINDS:
             for service in _find_services({**(request.entry or {}), "Meta": None}):
                 if service != request.name:
                     call.require(SERVICE, READ, service)
+
+
+def _claims_addresses(entry: Mapping[str, Any], stored: Mapping[str, Any]) -> bool:
+    """Return whether an entry gives its service further addresses in transparent proxies. Its owner may keep the stored ones."""
+    has_new_destination = entry.get("Destination") not in (None, stored.get("Destination"))
+    return has_new_destination or (is_dialed_directly(entry) and not is_dialed_directly(stored))
 
 
 def redact_entry_error(call: Call, text: str) -> str:
