@@ -3,6 +3,7 @@
 import contextlib
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -85,6 +86,22 @@ def test_killed_consul_client_becomes_failed_and_critical(tmp_path: Path) -> Non
             until(lambda: statuses(server)["real"] == 4, "the dead agent to fail", 60)
             until(lambda: server.http("GET", "/v1/health/node/real")[0]["Status"] == "critical", "serfHealth to be critical")
             assert not server.dns("web.service.consul").rr
+
+
+@pytest.mark.long
+def test_consul_client_moves_and_is_renamed(tmp_path: Path) -> None:
+    """Each start is at a new address, so that only the agent's own registration can change the node."""
+    with running(Cluster(tmp_path, 1)) as cluster:
+        server = cluster.servers[0]
+        for number, name in enumerate(("real", "real", "renamed")):
+            folder = tmp_path / str(number)
+            folder.mkdir()
+            flags = (f"-retry-join={server.address}", "-node-id=11111111-1111-4111-8111-111111111111")
+            with run_agent(ConsulAgent(folder, name, *flags)) as consul:
+                register_web(consul, server)
+                until(partial(resolves_to, server, consul), "the service", 60)
+                assert [str(record.rdata) for record in server.dns("web.service.consul").rr] == [consul.address]
+            until(lambda: not server.dns("web.service.consul").rr, "the killed agent to fail", 60)
 
 
 @pytest.mark.long
