@@ -31,6 +31,10 @@ _TEXT_LIMITS: Final = {
 _ITEM_LIMITS: Final = {
     # The HTTP API has a lower limit, which some operations do not count towards.
     "ops": 256,
+    # Each name returns all its intentions.
+    "IntentionQueryMatch.entries": 256,
+    # An agent stores each check in a file of its own.
+    "ServiceSpec.checks": 256,
     **dict.fromkeys(("RegisterRequest.checks", "registrations"), MAX_ELEMENTS),
 }
 _UNLIMITED: Final = frozenset({

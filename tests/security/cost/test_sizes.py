@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.acl import PolicyBatchRequest
 from discovery.model.errors import TooLarge
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, QueryService, Session
+from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster
 
 from .counting import count_work
@@ -100,6 +102,25 @@ async def test_tags_of_a_query_are_not_multiplied_by_instances(server: Node) -> 
         executed = await server.call(methods.PREPARED_QUERY_EXECUTE_REMOTE, r.PreparedQueryExecuteRemoteRequest(query=query))
     assert len(health.nodes) == len(catalog.service_nodes) == len(executed.nodes or ()) == 200
     assert work.calls < 400_000
+
+
+async def test_transaction_cannot_list_the_same_keys_many_times(server: Node) -> None:
+    def list_trees(*prefixes: str) -> list[r.TxnOp]:
+        return [r.TxnOp(kv=r.TxnKVOp("get-tree", DirEntry(key=prefix))) for prefix in prefixes]
+
+    for ops in (list_trees(*[""] * 5), list_trees("", "a", "ab", "abc", "abcd")):
+        await assert_refused(server, methods.TXN_READ, r.TxnReadRequest(ops=ops), "5 get-tree operations .* the limit is 4")
+        await assert_refused(server, methods.TXN_APPLY, r.TxnRequest(ops=ops), "get-tree")
+    await server.put("7/a")
+    reply = await server.call(methods.TXN_READ, r.TxnReadRequest(ops=list_trees("7", *(f"{number}/" for number in range(100)))))
+    assert len(reply.results or ()) == 2
+
+
+async def test_repeated_id_returns_its_policy_once(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path) as (cluster, tokens):
+        token = await tokens.grant("narrow", "key:read:a")
+        reply = await cluster.nodes[0].call(methods.ACL_POLICY_RESOLVE, PolicyBatchRequest(token=token, policy_ids=[token] * 100))
+        assert len(reply.policies or ()) == 1
 
 
 async def test_stored_instance_above_the_limits_can_be_updated_and_deleted(server: Node) -> None:

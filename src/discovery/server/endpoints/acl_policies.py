@@ -53,7 +53,7 @@ def _resolve_policies(service: AclService, acl: AccessControl, request: a.Policy
     token = service.find_caller(request)
     own = {*token.policies, *(link.id for role in acl.linked(token.roles, acl.roles) for link in role.policies or ())}
     _require_own(service, token, request.policy_ids or (), own)
-    return QueryResult(0, acl.linked(request.policy_ids or (), acl.policies), (POLICIES,))
+    return QueryResult(0, acl.linked(dict.fromkeys(request.policy_ids or ()), acl.policies), (POLICIES,))
 
 
 async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPolicy:
@@ -101,7 +101,7 @@ def _list_roles(acl: AccessControl, request: a.RoleListRequest) -> QueryResult[l
 
 
 def _show_roles(acl: AccessControl, request: a.RoleBatchRequest) -> list[AclRole]:
-    return [acl.show_role(role) for role in acl.linked(request.role_ids or (), acl.roles)]
+    return [acl.show_role(role) for role in acl.linked(dict.fromkeys(request.role_ids or ()), acl.roles)]
 
 
 def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatchRequest) -> QueryResult[list[AclRole]]:

@@ -10,7 +10,7 @@ from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.authors import Author
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.model.virtual_ips import without_virtual_ips
@@ -26,6 +26,7 @@ from discovery.tasks import join_in_steps
 from .catalog import validate_check_id, wait_for_virtual_ips
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
+_MAX_NESTED_TREES: Final = 4
 
 Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
 """Returns the command to propose for a lock or a transaction. The lock-delays are checked afterwards."""
@@ -126,15 +127,23 @@ def validate_kv(request: r.KVSRequest, author: Author | None = None) -> c.KV:
     return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session, author)
 
 
-def _require_known_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
-    """Raise `InvalidRequest` for an operation that the store would skip, such as one of Consul's on a session."""
+def _validate_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
+    """Raise `InvalidRequest` for an operation that the store would skip, such as one of Consul's on a session.
+
+    Raise `TooLarge` if the transaction would list the same keys many times. The keys are listed before the token filters them.
+    """
+    trees = [op.kv.dir_ent.key for op in request.ops if op.kv is not None and op.kv.verb == "get-tree"]
+    if len(trees) > _MAX_NESTED_TREES and (count := max(sum(map(key.startswith, trees)) for key in trees)) > _MAX_NESTED_TREES:
+        raise TooLarge(
+            f"Field Ops is too large: {count} get-tree operations cover the same key, and the limit is {_MAX_NESTED_TREES}"
+        )
     for number, op in enumerate(request.ops):
         if op.kv is None and op.node is None and op.service is None and op.check is None:
             raise InvalidRequest(f"operation {number} of the transaction is not supported, expected KV, Node, Service or Check")
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
-    _require_known_operations(request)
+    _validate_operations(request)
     async with server.repeated_data.admit(server.store.catalog, request):
         return await _write_transaction(server, prepare, request)
 
@@ -164,7 +173,7 @@ def _without_virtual_ips(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
-    _require_known_operations(request)
+    _validate_operations(request)
     outcome = server.store.txn_read_in_chunks(request.ops)
     return r.TxnReadResponse(
         results=None if outcome.errors else await join_in_steps(outcome.results),
