@@ -284,7 +284,7 @@ Limits:
 Access control:
   acl.enabled: Whether [access control lists](access-control.md) apply.
   acl.mode: Whether requests without permission are refused (`enforce`) or only recorded (`report`).
-  acl.default_policy: Decision if no rule matches, `allow` or `deny`.
+  acl.default_policy: Decision if no rule matches, `allow` or `deny`. It is also the default for intentions, even if ACLs are off.
   acl.down_policy: Decision if no server or no primary datacenter can confirm a token, `allow`, `deny`, `extend-cache` or `async-cache`.
   acl.token_ttl: Time for which the agent caches the permissions of a token. The shortest of the three TTLs applies.
   acl.policy_ttl: Upper limit for `acl.token_ttl`, because policies are cached with their tokens.

@@ -32,3 +32,12 @@ def test_outage_ends_permissions_only_if_they_are_enforced(options: Any, expecte
 def test_default_for_intentions_overrides_the_default_policy(policy: str, expected: list[bool]) -> None:
     authorizers = [Authorizer([], allow_by_default=default, key="") for default in (False, True)]
     assert list(map(AccessOptions(default_intention_policy=policy).connects_by_default, authorizers)) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, False), ({"enabled": True}, False), ({"report_only": True}, False), ({"enabled": True, "report_only": True}, True)],
+)
+def test_authorizer_that_allows_everything_does_not_open_the_mesh(options: Any, expected: bool) -> None:
+    authorizer = Authorizer([], allow_by_default=True, key="")
+    assert AccessOptions(allow_by_default=False, **options).connects_by_default(authorizer) is expected

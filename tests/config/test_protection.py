@@ -48,4 +48,5 @@ def test_a_later_source_decides_whether_protection_is_wanted() -> None:
 
 def test_default_deny_without_enabled_stops_the_start() -> None:
     assert "protects nothing without acl.enabled" in read_error('acl { default_policy = "deny" }')
+    assert "default_intention_policy" in read_error('acl { default_policy = "deny" }')
     assert not load_fragments(BASE, 'acl { default_policy = "deny" enabled = false }').options.acl.enabled

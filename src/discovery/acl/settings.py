@@ -49,7 +49,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     allow_by_default: bool = True
     """Whether a request is allowed if its token has no rule that matches."""
     default_intention_policy: str = ""
-    """`allow` or `deny`, also without access control lists. Empty: their default policy decides."""
+    """`allow` or `deny`, also without access control lists. Empty: their default policy decides, even if they are off."""
     report_only: bool = False
     """Whether requests without permission are allowed and recorded."""
     down_policy: str = "extend-cache"
@@ -77,7 +77,10 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self.down_policy == "deny" and not self.report_only
 
     def connects_by_default(self, authorizer: Authorizer) -> bool:
-        """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's."""
+        """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's.
+
+        Without ACLs, and in an outage with the down policy `allow`, it allows everything. That must not open the mesh.
+        """
         if self.default_intention_policy:
             return self.default_intention_policy == "allow"
-        return authorizer.connects_by_default
+        return authorizer.connects_by_default and (self.allow_by_default or (self.enabled and self.report_only))

@@ -262,7 +262,10 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
 
 def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:
     if acl.default_policy == "deny" and "acl.enabled" not in settings:
-        text = 'acl.default_policy = "deny" protects nothing without acl.enabled. Set it to true, or to false to run without ACLs'
+        text = (
+            'acl.default_policy = "deny" protects nothing without acl.enabled, except for the mesh. Set acl.enabled to true. '
+            'To deny only connections without an intention, set it to false, or use default_intention_policy = "deny" instead'
+        )
         errors.add(text, "acl.default_policy")
     if acl.default_policy not in _ACL_POLICIES:
         errors.add(f"Unsupported default ACL policy: {acl.default_policy}; expected allow or deny", "acl.default_policy")

@@ -109,6 +109,10 @@ def _check_protection(plan: Plan) -> Iterator[str]:
         yield f"acl.enabled differs: set it to {str(has_acls).lower()}, as in Consul."
     elif has_acls and options.acl.default_policy != default_policy:
         yield f'acl.default_policy differs: set it to "{default_policy}", as in Consul.'
+    elif (config.get("DefaultIntentionPolicy") or default_policy) == "deny" and (
+        options.default_intention_policy or options.acl.default_policy
+    ) != "deny":
+        yield 'Consul denies connections without an intention: set default_intention_policy = "deny" on all agents.'
     if has_acls and options.primary_datacenter not in ("", options.datacenter):
         yield 'This command cannot move a secondary datacenter with ACLs: use "snapshot save" and "snapshot restore".'
     if any(server.tags.get("use_tls") == "1" for server in servers) and not options.tls.internal_rpc.cert_file:
