@@ -65,6 +65,7 @@ def test_jwt_requirement_refuses_connections(setup: Setup) -> None:
     [
         ("service-defaults", {"RateLimits": {"InstanceLevel": {"RequestsPerSecond": 1}}}, "RateLimits"),
         ("service-defaults", {"EnvoyExtensions": [{"Name": "builtin/ext-authz"}]}, "builtin/ext-authz"),
+        ("service-defaults", {"EnvoyExtensions": [{"Name": "builtin/wasm"}]}, "builtin/wasm"),
         ("mesh", {"HTTP": {"SanitizeXForwardedClientCert": True}}, "SanitizeXForwardedClientCert"),
         ("mesh", {"HTTP": {"Incoming": {"RequestNormalization": {"MergeSlashes": True}}}}, "MergeSlashes"),
         ("mesh", {"TLS": {"Incoming": {"TLSMaxVersion": "TLSv1_1"}}}, "TLSMaxVersion"),

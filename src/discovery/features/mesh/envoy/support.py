@@ -8,7 +8,8 @@ from discovery.model.service_rules import GATEWAYS
 from .inputs import SIDECAR
 from .values import Json, get_setting
 
-_AUTHORIZING_EXTENSION: Final = "builtin/ext-authz"
+_OPTIONAL_EXTENSIONS: Final = ("builtin/aws/lambda", "builtin/otel-access-logging", "builtin/property-override")
+"""Extensions that decide about no request. Any other one may refuse some, whether it is `Required` or not."""
 
 
 def find_kind_refusal(kind: str) -> str:
@@ -22,7 +23,7 @@ def find_refusals(settings: Json) -> Iterator[str]:
     `settings` is the `Proxy` of a registration, or an entry with defaults.
     """
     for extension in settings.get("EnvoyExtensions") or ():
-        if extension.get("Required") or extension.get("Name") == _AUTHORIZING_EXTENSION:
+        if extension.get("Required") or extension.get("Name") not in _OPTIONAL_EXTENSIONS:
             yield f"the extension {extension.get('Name')} is not supported, remove it from EnvoyExtensions"
     if (settings.get("RateLimits") or {}).get("InstanceLevel"):
         yield "RateLimits are not supported, remove them from the service-defaults"
