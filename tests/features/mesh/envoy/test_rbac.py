@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.features.mesh.ca.identity import service_uri
-from discovery.features.mesh.envoy.rbac import build_rules
+from discovery.features.mesh.envoy.rbac import build_rules, match_tcp_callers
 from discovery.features.mesh.schema import Intention
 
 NAMES = ("web", "Web", "w.b", "my web", "a/svc/web")
@@ -89,3 +89,19 @@ def test_rules_decide_like_the_table_of_intentions(table: dict, default: bool, i
         for request in REQUESTS if is_http else [None]:
             is_allowed = any(matches(rule, request) for policy in policies for rule in policy["permissions"])
             assert is_allowed == decide_by_table(table, source, request, default), (source, request)
+
+
+similar_names = st.text("ab-.]^/%ä", min_size=1, max_size=3)
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.dictionaries(similar_names | st.just("*"), actions | permissions, max_size=6), st.booleans(), st.lists(similar_names))
+def test_handshake_accepts_exactly_the_allowed_tcp_callers(sources: dict, default: bool, others: list[str]) -> None:
+    table = {(source, "db", ""): rule for source, rule in sources.items()}
+    intentions = [to_intention(*key, rule) for key, rule in table.items()]
+    matcher = match_tcp_callers(intentions, "a.consul", allows_by_default=default)
+    assert matcher == match_tcp_callers(reversed(intentions), "a.consul", allows_by_default=default)
+    for name in (*sources.keys() - {"*"}, *others):
+        for source in (name, f"{name}a", f"a{name}", name[:-1] or "b"):
+            assert matches_text(matcher, service_uri("a.consul", "dc2", source)) == decide_by_table(table, source, None, default)
+        assert not matches_text(matcher, service_uri("b.consul", "dc2", name))

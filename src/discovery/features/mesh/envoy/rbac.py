@@ -2,12 +2,16 @@
 
 The first matching intention or permission decides, but Envoy's rules have no order. So the rules list what is allowed, and
 each one excludes the cases that an earlier intention or permission decides.
+
+For TCP, the filter is not enough. It decides at the client's first byte, so a silent client would receive all that the service
+sends first. The TLS handshake therefore accepts only the allowed services, by a regular expression for their URIs.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery.features.mesh.ca.identity import service_uri_suffix
+from discovery.features.mesh.ca.identity import service_uri_prefix, service_uri_suffix
 from discovery.features.mesh.schema import Intention
 from discovery.model.config_entries import WILDCARD
 
@@ -20,13 +24,8 @@ _ANY: Final[Json] = {"any": True}
 
 def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool) -> Json:
     """Return the rules for the intentions that match one destination. Without `is_http`, permissions count as a denial."""
-    allowed = {
-        source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
-        for source, intention in sorted(_select_by_source(intentions).items())
-    }
-    for_others = allowed.pop(WILDCARD, [_ANY] if allows_by_default else [])
-    # An intention without effect must not change the rules, because a changed TCP listener drains its connections.
-    grants = [(_match_source(source), permissions) for source, permissions in allowed.items() if permissions != for_others]
+    exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=is_http)
+    grants = [(_match_source(source), permissions) for source, permissions in exceptions.items()]
     others = {"not_id": {"or_ids": {"ids": [principal for principal, _ in grants]}}} if grants else _ANY
     policies: Json = {}
     for number, (principal, permissions) in enumerate([*grants, (others, for_others)]):
@@ -34,6 +33,62 @@ def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_
             name = "consul-intentions-layer4" if permissions == [_ANY] else f"consul-intentions-layer7-{number}"
             policies.setdefault(name, {"principals": [], "permissions": permissions})["principals"].append(principal)
     return {"action": "ALLOW", "policies": policies}
+
+
+def match_tcp_callers(intentions: Iterable[Intention], trust_domain: str, *, allows_by_default: bool) -> Json:
+    """Return a matcher for the URIs of the services that may open a TCP connection to one destination."""
+    exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=False)
+    if for_others and not exceptions:
+        return match_services(trust_domain)
+    endings = [service_uri_suffix(source).removeprefix("/") for source in exceptions]
+    # Without any name, this matches a URI that ends after the datacenter. The authority signs no such URI.
+    pattern = _build_complement(endings) if for_others else f"(?:{'|'.join(map(re.escape, endings))})"
+    return {"safe_regex": {"regex": f"{re.escape(service_uri_prefix(trust_domain))}[^/]+/{pattern}"}}
+
+
+def match_services(trust_domain: str) -> Json:
+    """Return a matcher for the URIs of all services. The same authority also signs the certificates of agents."""
+    return {"prefix": service_uri_prefix(trust_domain)}
+
+
+def _build_complement(texts: Iterable[str]) -> str:
+    """Return a regular expression for all other texts. Envoy's expressions and matchers have no negation.
+
+    After each common beginning, another text continues with a different character, or ends too early. For `a`, that is
+    `(?:[^a]|$|a(?:.)).*`. The size is proportional to that of the texts.
+    """
+    tree: Json = {}
+    for text in texts:
+        node = tree
+        for character in (*text, ""):
+            node = node.setdefault(character, {})
+    parts: list[str] = []
+    remaining: list[Json | str] = [".*", tree]
+    while remaining:
+        item = remaining.pop()
+        if isinstance(item, str):
+            parts.append(item)
+            continue
+        following = "".join(item)
+        parts.append(f"(?:[^{re.escape(following)}]" if following else "(?:.")
+        parts.append("" if "" in item else "|$")
+        remaining.append(")")
+        for character in following:
+            remaining += [item[character], f"|{re.escape(character)}"]
+    return "".join(parts)
+
+
+def _decide(
+    intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool
+) -> tuple[dict[str, list[Json]], list[Json]]:
+    """Return what is allowed for each source that differs from the others, and what is allowed for the others."""
+    allowed = {
+        source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
+        for source, intention in sorted(_select_by_source(intentions).items())
+    }
+    for_others = allowed.pop(WILDCARD, [_ANY] if allows_by_default else [])
+    # An intention without effect must not change the rules, because a changed TCP listener drains its connections.
+    return {source: permissions for source, permissions in allowed.items() if permissions != for_others}, for_others
 
 
 def _select_by_source(intentions: Iterable[Intention]) -> dict[str, Intention]:

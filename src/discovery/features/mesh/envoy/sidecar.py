@@ -7,9 +7,9 @@ from discovery.model.records import ExposePath, Upstream
 from .clusters import build_clusters, build_static_cluster
 from .inputs import Destination, Inbound, Inputs, Resources, SidecarInputs
 from .listeners import build_chain, build_http_manager, build_listener, build_network_filter, build_normalization, build_tcp_proxy
-from .rbac import DENY_ALL, build_rules
+from .rbac import DENY_ALL, build_rules, match_services, match_tcp_callers
 from .routes import ALL_PATHS, build_route_table, build_upstream_filter
-from .tls import build_inbound_tls, build_secrets
+from .tls import LEAF, build_inbound_tls, build_secrets
 from .transparent import build_outbound
 from .values import (
     ALL_ADDRESSES,
@@ -52,15 +52,18 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
 # --- Inbound ----------------------------------------------------------------------------------------------------------
 
 
-def build_inbound(common: Inputs, inbound: Inbound, name: str, cluster: str, **action: object) -> tuple[list[Json], Json]:
-    """Return the filters that apply the intentions of a service, and their route table `name`. Raises `ValueError`.
+def build_inbound(
+    common: Inputs, inbound: Inbound, name: str, cluster: str, *, secret: str = LEAF, server_name: str = "", **action: object
+) -> tuple[Json, Json]:
+    """Return the filter chain that applies the intentions of a service, and its route table `name`. Raises `ValueError`.
 
     `action` has further fields of the route. After a change of the protocol to TCP, open HTTP connections still use the table.
     """
-    config, is_http = inbound.config, get_protocol(inbound.config) in HTTP_PROTOCOLS
-    rules = DENY_ALL
-    if not common.refusals and not inbound.intentions.requires_jwt:
-        rules = build_rules(inbound.intentions.matches, allows_by_default=inbound.allows_by_default, is_http=is_http)
+    config, protocol, domain = inbound.config, get_protocol(inbound.config), common.roots.trust_domain
+    is_http, is_open = protocol in HTTP_PROTOCOLS, not common.refusals and not inbound.intentions.requires_jwt
+    matches, by_default = inbound.intentions.matches if is_open else [], is_open and inbound.allows_by_default
+    rules = build_rules(matches, allows_by_default=by_default, is_http=is_http)
+    callers = match_services(domain) if is_http else match_tcp_callers(matches, domain, allows_by_default=by_default)
     filters = [_build_inbound_http(common.mesh, config, name)] if is_http else _build_inbound_tcp(rules, config, name, cluster)
     if limit := get_number(config, "max_inbound_connections"):
         filters.insert(
@@ -73,17 +76,18 @@ def build_inbound(common: Inputs, inbound: Inbound, name: str, cluster: str, **a
     )
     # Unlike a new listener, a new route applies to open connections.
     rbac = {"envoy.filters.http.rbac": pack("extensions.filters.http.rbac.v3.RBACPerRoute", rbac={"rules": rules})}
-    return filters, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac}])
+    chain = build_chain(filters, build_inbound_tls(common, protocol, secret, callers), server_name)
+    return chain, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac}])
 
 
 def _build_public_listener(inputs: SidecarInputs) -> Resources:
     common, config = inputs.common, inputs.common.proxy.config
     protocol = get_protocol(config)
-    filters, routes = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
+    chain, routes = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
     listener = build_listener(
         PUBLIC_LISTENER,
         build_address(_get_bind_address(common), get_number(config, "bind_port") or common.service.port),
-        [build_chain(filters, build_inbound_tls(common, protocol))],
+        [chain],
         traffic_direction="INBOUND",
         connection_balance_config=_build_balancing(config, "balance_inbound_connections"),
     )

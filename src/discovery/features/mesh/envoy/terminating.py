@@ -9,10 +9,10 @@ from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_cluster
 from .inputs import Endpoint, Inputs, LinkedService, Resources, TerminatingInputs
-from .listeners import TLS_INSPECTOR, build_chain, build_listener, list_gateway_addresses
+from .listeners import TLS_INSPECTOR, build_listener, list_gateway_addresses
 from .routes import build_hash_policy
 from .sidecar import PUBLIC_LISTENER, build_inbound
-from .tls import build_external_tls, build_inbound_tls, build_leaf_secret, build_secrets
+from .tls import build_external_tls, build_leaf_secret, build_secrets
 from .values import Json, format_duration, get_number, get_protocol, is_ip_address
 
 
@@ -43,17 +43,18 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
     config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
     table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
     timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or _get_duration(resolver, "ConnectTimeout")
-    filters, routes = build_inbound(
+    chain, routes = build_inbound(
         common,
         service.inbound,
         table,
         name,
+        secret=secret,
+        server_name=name,
         auto_host_rewrite=not service.link.get("DisableAutoHostRewrite"),
         timeout=format_duration(_get_duration(resolver, "RequestTimeout") or None),
         hash_policy=build_hash_policy(balancer),
     )
     endpoints = service.endpoints[name]
-    chain = build_chain(filters, build_inbound_tls(common, protocol, secret), name)
     tls = _build_tls(resources, service, endpoints)
     resources.add(build_cluster(name, endpoints, timeout=timeout, tls=tls, protocol=protocol, balancer=balancer, resolves=True))
     resources.routes[table] = routes

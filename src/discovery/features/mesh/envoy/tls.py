@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
-from discovery.features.mesh.ca.identity import service_uri, service_uri_prefix
+from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.schema import IssuedCertificate
 from discovery.model.discovery_chain import ChainTarget
 from discovery.model.proxy_values import HOST_NAME, check_cipher_suites
@@ -28,10 +28,10 @@ def build_leaf_secret(name: str, leaf: IssuedCertificate) -> dict[str, Json]:
     return {name: {"name": name, "tls_certificate": pair}}
 
 
-def build_inbound_tls(inputs: Inputs, protocol: str, secret: str = LEAF) -> Json:
-    """Return a transport socket that accepts only services. The same authority also signs the certificates of agents."""
+def build_inbound_tls(inputs: Inputs, protocol: str, secret: str, callers: Json) -> Json:
+    """Return a transport socket that accepts only certificates whose URI matches `callers`."""
     context = _build_context(get_setting(inputs.mesh.get("TLS"), "incoming") or {}, protocol, [secret])
-    context |= _require_uri({"prefix": service_uri_prefix(inputs.roots.trust_domain)})
+    context |= _require_uri(callers)
     return build_tls_socket("Downstream", common_tls_context=context, require_client_certificate=True)
 
 
