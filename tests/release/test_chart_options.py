@@ -39,7 +39,7 @@ def read_address(namespace: Namespace, service: str) -> str:
 def check_web_interface(namespace: Namespace, origin: str) -> None:
     """Send the requests of a browser at `origin`, as an ingress controller passes them on."""
     enclosure, address = namespace.kubernetes.enclosure, read_address(namespace, "discovery-ui")
-    (enclosure.folder / "ui-ca.pem").write_text(read_secret(namespace, "discovery-operator", "ca.pem"))
+    (enclosure.folder / "ui-ca.pem").write_text(read_secret(namespace, "discovery-operator-tls", "ca.pem"))
     token = read_secret(namespace, "discovery-operator", "management.token").strip()
 
     def request(path: str, *flags: str) -> str:

@@ -178,6 +178,26 @@ def test_upgrade_of_the_earlier_chart_keeps_its_secrets(release: Release, tmp_pa
     assert "The secret d-client is missing" in release.read_refusal("--set=clients.enabled=false,sync.enabled=true")
 
 
+def test_renewal_can_read_no_management_token_after_an_upgrade(release: Release, tmp_path: Path) -> None:
+    release.save_own_secrets(tmp_path)
+    for name, paths in (
+        ("authority", [tmp_path / "cluster.json", *tmp_path.glob("consul-agent-ca*.pem")]),
+        ("operator", [tmp_path / "operator/management.token", *tmp_path.glob("operator/tls/*.pem")]),
+        ("ca", []),
+    ):
+        release.save_secret(name, {path.name: path.read_bytes() for path in paths} or {"consul-agent-ca.pem": b"former"})
+    release.install("--no-hooks")
+    before = release.read_secrets()
+    release.install()
+    after = release.read_secrets()
+    role = release.api.call("GET", f"/apis/rbac.authorization.k8s.io/v1/namespaces/{release.namespace}/roles/d-renew")
+    readable = [after[name[2:]] for rule in role["rules"] for name in rule["resourceNames"]]
+    assert before["operator"]["management.token"].decode().strip() not in str(readable)
+    assert [name for name in before if before[name] != after[name]] == ["ca"]
+    assert after["operator-tls"]["agent.pem"] == before["operator"]["agent.pem"]
+    assert release.renew() == ""
+
+
 def test_three_servers_on_a_laptop_can_be_replaced_by_one(release: Release) -> None:
     release.install()
     assert "uninstall the release" in release.helm("upgrade", "d", CHART, "--set=servers.replicas=1").stderr
@@ -199,11 +219,11 @@ def test_certificates_are_renewed_only_when_due_and_by_their_own_authority(relea
     own = release.read_secrets()
     assert "renew their certificates yourself" in release.renew()
     assert release.read_secrets() == own
-    release.delete_secrets("authority")
-    release.save_secret("authority", {name: (tmp_path / name).read_bytes() for name in first["authority"]})
+    release.delete_secrets("ca")
+    release.save_secret("ca", {name: (tmp_path / name).read_bytes() for name in first["ca"]})
     release.renew()
     renewed = release.read_secrets()
-    assert {name for name in own if own[name] != renewed[name]} == {"authority", "server-tls", "client-tls"}
+    assert {name for name in own if own[name] != renewed[name]} == {"ca", "server-tls", "client-tls"}
     for name in ("server-tls", "client-tls"):
         old, new = (x509.load_pem_x509_certificate(secrets[name].pop("agent.pem")) for secrets in (own, renewed))
         new.verify_directly_issued_by(x509.load_pem_x509_certificate(own[name]["ca.pem"]))

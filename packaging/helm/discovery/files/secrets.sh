@@ -7,10 +7,10 @@ account=/var/run/secrets/kubernetes.io/serviceaccount
 host=$KUBERNETES_SERVICE_HOST
 [[ $host != *:* ]] || host=[$host]
 core=api/v1/namespaces/$NAMESPACE
-authority=$RELEASE-authority
-declare -A tls_secrets=(
-    [$RELEASE-server]=$SERVER_SECRET-tls [client]=$CLIENT_SECRET-tls [operator]=$RELEASE-operator [prometheus]=$RELEASE-prometheus
-)
+# "renew" may read no secret with the management token, so it has a copy of the authority without cluster.json.
+authority=$RELEASE-ca
+[[ $1 == renew ]] || authority=$RELEASE-authority
+tls_secrets=("$SERVER_SECRET-tls" "$CLIENT_SECRET-tls" "$RELEASE-operator-tls" "$RELEASE-prometheus")
 
 # The Job does not try again after this exit code.
 refuse() {
@@ -67,7 +67,7 @@ load_authority() {
 
 create_authority() {
     local name found=
-    for name in "$SERVER_SECRET" "$CLIENT_SECRET" "${tls_secrets[@]}"; do
+    for name in "$SERVER_SECRET" "$CLIENT_SECRET" "$RELEASE-operator" "${tls_secrets[@]}"; do
         if exists "$name"; then found+=" $name"; fi
     done
     if [[ $found ]]; then
@@ -94,8 +94,23 @@ create_from_authority() {
     create_missing "$SERVER_SECRET-tls" "$RELEASE-server"/tls/*
     create_missing "$CLIENT_SECRET" client/*.hcl
     create_missing "$CLIENT_SECRET-tls" client/tls/*
-    create_missing "$RELEASE-operator" operator/management.token operator/tls/*
+    create_missing "$RELEASE-operator" operator/management.token
+    create_missing "$RELEASE-operator-tls" operator/tls/*
     create_missing "$RELEASE-prometheus" prometheus/discovery.token prometheus/tls/*
+}
+
+# The chart of release 0.3.0 stored the operator's certificate beside the management token.
+copy_operator_certificate() {
+    exists "$RELEASE-operator" && [[ $(read_key agent.pem) ]] || return 0
+    for file in ca.pem agent.pem agent-key.pem; do read_key $file >$file; done
+    create_missing "$RELEASE-operator-tls" ca.pem agent.pem agent-key.pem
+}
+
+copy_authority() {
+    if exists "$RELEASE-ca" && [[ $(read_key consul-agent-ca.pem) != "$(<consul-agent-ca.pem)" ]]; then
+        request DELETE "$core/secrets/$RELEASE-ca"
+    fi
+    create_missing "$RELEASE-ca" consul-agent-ca.pem consul-agent-ca-key.pem
 }
 
 # The ID selects the folders of the client agents (start.sh). It changes when no data of the servers is left.
@@ -136,10 +151,12 @@ if [[ $1 == setup ]]; then
     if [[ $claims != *"data-$RELEASE-server-"* && $(jq '[.items[].metadata.deletionTimestamp] | any' response) == true ]]; then
         refuse "The volumes of an earlier cluster are still being deleted. Wait until its pods have ended."
     fi
+    [[ ! $has_authority ]] || copy_operator_certificate
     if [[ $HAS_OWN_SECRETS == false ]]; then
         [[ $has_authority ]] || create_authority
         [[ ! $has_authority ]] || create_from_authority
     fi
+    [[ ! $has_authority ]] || copy_authority
     record_installation
     if [[ $HAS_SYNC == true ]]; then
         create_uuid >token

@@ -2,7 +2,7 @@
 {{- $release := .Release.Name }}
 {{- $server := .Values.servers.secret | default (printf "%s-server" $release) }}
 {{- $client := .Values.clients.secret | default (printf "%s-client" $release) }}
-{{- $renewed := list (printf "%s-tls" $server) (printf "%s-tls" $client) (printf "%s-operator" $release) (printf "%s-prometheus" $release) }}
+{{- $renewed := list (printf "%s-tls" $server) (printf "%s-tls" $client) (printf "%s-operator-tls" $release) (printf "%s-prometheus" $release) }}
 {{- $env := dict "RELEASE" $release "NAMESPACE" .Release.Namespace "DATACENTER" .Values.secrets.datacenter }}
 {{- $_ := set $env "SERVER_SECRET" $server }}
 {{- $_ := set $env "CLIENT_SECRET" $client }}
@@ -33,11 +33,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{ toJson $metadata }}
 rules:
-  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ $release }}-authority]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ $release }}-ca]}
   - {apiGroups: [""], resources: [secrets], verbs: [get, patch], resourceNames: {{ toJson $renewed }}}
   {{- if eq $role "setup" }}
-  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: {{ list $server $client | toJson }}}
-  - {apiGroups: [""], resources: [secrets], verbs: [get, delete], resourceNames: [{{ $release }}-installation, {{ $release }}-sync-token]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: {{ list $server $client (printf "%s-authority" $release) (printf "%s-operator" $release) | toJson }}}
+  - {apiGroups: [""], resources: [secrets], verbs: [get, delete], resourceNames: [{{ $release }}-ca, {{ $release }}-installation, {{ $release }}-sync-token]}
   # Kubernetes cannot limit this verb to names.
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
