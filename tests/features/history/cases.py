@@ -20,7 +20,12 @@ ACCESS_CASES: Final = (
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1"), ("operator:write", "key:write:k/1")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/", is_prefix=True), ("operator:write", "key:write:k/*")),
     Case(s.HISTORY_ERASE, s.EraseRequest(key="k/1", is_check=True), ("operator:read", "key:read:k/1")),
-    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)), _RECORDS_KEYS),
+    Case(s.HISTORY_ERASURES, s.ErasuresRequest(max_query_time=1, node="n1"), ("operator:read",)),
+    Case(
+        s.HISTORY_ERASURES,
+        s.ErasuresRequest(max_query_time=1, node="none", prefixes=("k/",)),
+        (*_RECORDS_KEYS, "node:write:none"),
+    ),
 )
 WHOLE_FILTERS: Final = (
     history.HISTORY_CATALOG_CHANGES,

@@ -110,7 +110,8 @@ def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: 
     rules += ' operator = "read"'
     policy = put(server, "acl/policy", {"Name": "history", "Rules": rules + ' service "web" { policy = "deny" }'})
     token = put(server, "acl/token", {"Policies": [{"Name": "history"}]})["SecretID"]
-    flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" }} }}', f"-retry-join={server.address}")
+    own = put(server, "acl/token", {"NodeIdentities": [{"NodeName": "client", "Datacenter": "dc1"}]})["SecretID"]
+    flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" agent = "{own}" }} }}', f"-retry-join={server.address}")
     register(server, "before", "passing")
     with run_agent(tmp_path, "client", *flags) as client:
         until(lambda: "acl.tokens.history must have operator:read" in client.log(), "the refusal")

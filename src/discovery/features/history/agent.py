@@ -47,7 +47,8 @@ async def _report(agent: AgentContext, request: ErasuresRequest) -> Erasures:
     request = replace(request, node=agent.options.node_name, datacenter=agent.options.datacenter)
     if agent.server is not None:
         return await agent.server.dispatcher.call(SERVER_ERASURES, request)
-    return await agent.delegate.call(HISTORY_ERASURES, replace(request, token=agent.tokens.history_token))
+    request = replace(request, token=agent.tokens.history_token, node_token=agent.tokens.node_token)
+    return await agent.delegate.call(HISTORY_ERASURES, request)
 
 
 class _Servers:

@@ -3,11 +3,12 @@
 A recorder reports its prefixes before it records a value. So the state names each agent that may have one, also a stopped one.
 """
 
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import KEY, OPERATOR
+from discovery.acl.permissions import KEY, NODE, OPERATOR
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.go_text import go_quote
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule
@@ -25,8 +26,8 @@ def install(server: ServerContext) -> None:
     endpoints = _Endpoints(server)
     rule = Rule() if server.access.report_only else Rule(check=_check_report, prepare=_keep_unreadable)
     server.add_endpoint(s.HISTORY_ERASE, endpoints.erase, rule=Rule(check=_check_erase))
-    server.add_endpoint(s.HISTORY_ERASURES, endpoints.report, rule=rule)
-    server.add_endpoint(s.SERVER_ERASURES, endpoints.report, rule=SERVERS_ONLY)
+    server.add_endpoint(s.HISTORY_ERASURES, partial(endpoints.report, is_from_server=False), rule=rule)
+    server.add_endpoint(s.SERVER_ERASURES, partial(endpoints.report, is_from_server=True), rule=SERVERS_ONLY)
 
 
 class _Endpoints:
@@ -54,11 +55,13 @@ class _Endpoints:
         pending = {each.node for each in recorders if each.digest != compute_digest(state.list_erasures(each.prefixes))}
         return s.ErasureStatus(sorted({each.node for each in recorders} - pending), sorted(pending))
 
-    async def report(self, request: s.ErasuresRequest) -> s.Erasures:
+    async def report(self, request: s.ErasuresRequest, *, is_from_server: bool) -> s.Erasures:
         server, state = self._server, await self._read_state()
         reported = s.KeyRecorder(request.node, request.prefixes, request.digest) if request.prefixes else None
         replaced = [each for each in state.list_recorders(request.node) if each.prefixes not in request.kept]
         if replaced != ([reported] if reported else []):
+            if not is_from_server:
+                await self._require_node(request)
             self._validate(request)
             await server.propose(s.ErasureChange(replaced, reported))
             state = await self._read_state()
@@ -68,8 +71,15 @@ class _Endpoints:
         digest = compute_digest(erasures)
         return s.Erasures(index=server.store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
 
+    async def _require_node(self, request: s.ErasuresRequest) -> None:
+        """Require `node:write` from one of the two tokens. A report that changes nothing is a read, and does not need it."""
+        identity = await self._server.identities.resolve(request.token)
+        if request.node_token and not identity.authorizer.allows(NODE, WRITE, request.node):
+            identity = await self._server.identities.resolve(request.node_token)
+        identity.require(NODE, WRITE, request.node)
+
     def _validate(self, request: s.ErasuresRequest) -> None:
-        """Limit what a report can store, because it needs no permission to write."""
+        """Limit what a report can store."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members()):

@@ -225,12 +225,14 @@ class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
     """Report of a recorder, which waits up to `max_query_time` until its erasures no longer have `digest`.
 
     The report replaces the earlier ones of `node`, except those for the prefixes in `kept`. The server sets that field.
+    A change needs `node:write`. The token of a history only reads, so the agent adds its own as `node_token`.
     """
 
     node: str = ""
     prefixes: tuple[str, ...] = ()
     digest: str = ""
     kept: list[tuple[str, ...]] = always(new_list)
+    node_token: str = ""
 
 
 class Erasures(QueryMeta, frozen=True, kw_only=True):

@@ -40,7 +40,8 @@ _ADVICE: Final = {
         "which loses the recorded history"
     ),
     Reason.PERMISSION_DENIED: (
-        "history has stopped; acl.tokens.history must have operator:read, and read all nodes, services and history.kv_prefixes"
+        "history has stopped; acl.tokens.history must have operator:read, and read all nodes, services and history.kv_prefixes; "
+        "to record keys, it or acl.tokens.agent must also have node:write for this node"
     ),
     Reason.NO_SERVERS: "history waits for a server that sends changes",
 }
