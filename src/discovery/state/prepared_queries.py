@@ -53,21 +53,25 @@ class PreparedQueries:
         if request.op == "delete":
             self._remove(query.id)
         elif request.op in ("create", "update"):
-            with error_context("raft apply failed: "):
-                self._put(query)
+            self.validate(query)
+            self._put(query)
         else:
             raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
         return query.id
 
+    def validate(self, query: PreparedQuery) -> None:
+        """Refuse a query that cannot be stored in the current state. Raises `InvalidRequest`."""
+        with error_context("raft apply failed: "):
+            self._validate_name(query)
+            if query.session:
+                require_uuid(query.session, "session")
+                if query.session not in self._sessions:
+                    raise InvalidRequest(f'invalid session "{query.session}"')
+            if is_template(query):
+                with error_context("failed compiling template: "):
+                    validate_template(query)
+
     def _put(self, query: PreparedQuery) -> None:
-        self._validate_name(query)
-        if query.session:
-            require_uuid(query.session, "session")
-            if query.session not in self._sessions:
-                raise InvalidRequest(f'invalid session "{query.session}"')
-        if is_template(query):
-            with error_context("failed compiling template: "):
-                validate_template(query)
         existing = self.table.rows.get(query.id)
         index = self._changes.index
         created = existing.create_index if existing is not None else index

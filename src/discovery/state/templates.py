@@ -3,6 +3,9 @@
 Text fields of the query's service may contain the variables `${name.full}`, `${name.prefix}`, `${name.suffix}` and
 `${agent.segment}`. If the template has a regular expression, `${match(N)}` is its group N in the name. `$${` stands for a literal
 `${`. Source: Consul's documentation of prepared queries.
+
+Each lookup renders the template anew, and any caller chooses the name. The work is the size of the template plus the number of
+its variables times the length of the name, so all three are limited.
 """
 
 import re
@@ -12,11 +15,15 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.patterns import InvalidPattern, compile_pattern
 from discovery.model.records import FailoverTarget, PreparedQuery, QueryFailover, QueryService
 
 NAME_PREFIX_MATCH: Final = "name_prefix_match"
+
+_MAX_SERVICE_BYTES: Final = 16 * 1024
+_MAX_VARIABLES: Final = 256
+_MAX_NAME_LENGTH: Final = 512
 
 _VARIABLE: Final = re.compile(r"\$\$\{|\$\{([^}]*+)\}|\$\{[^}]*+\Z")
 """Matches also the rest of a text without closing brace. Otherwise the search would continue at each further `${` in it, which
@@ -49,11 +56,23 @@ def validate_template(query: PreparedQuery) -> None:
                 raise InvalidRequest(f"Bad evaluation for '{text}' in {path}: {where}: unknown variable accessed: {variable}")
 
 
-def validate_template_syntax(query: PreparedQuery) -> None:
-    """Refuse large patterns, and empty and unclosed variables. Call this before the log: such entries must still be applied.
+def describe_template_excess(query: PreparedQuery) -> str:
+    """Return which limit a template exceeds, or an empty text."""
+    encoded = msgspec.json.encode(query.service)
+    if len(encoded) > _MAX_SERVICE_BYTES:
+        return f"Service has {len(encoded)} bytes as JSON, and the limit for a template is {_MAX_SERVICE_BYTES}"
+    if (count := encoded.count(b"${")) > _MAX_VARIABLES:
+        return f"Service has {count} variables, and the limit is {_MAX_VARIABLES}"
+    return ""
 
-    Raises `InvalidRequest`.
+
+def validate_template_syntax(query: PreparedQuery) -> None:
+    """Refuse large templates and patterns, and empty and unclosed variables. Raises `InvalidRequest`.
+
+    Call this before the log: such entries must still be applied.
     """
+    if excess := describe_template_excess(query):
+        raise InvalidRequest(f"Invalid prepared query: {excess}")
     _require_pattern(query.template.regexp, "failed compiling template: Bad Regexp", is_stored=False)
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):
@@ -88,7 +107,16 @@ def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:
 
 
 def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
-    """Return the template `query` with its variables replaced, for a lookup of `name` by an agent in `segment`."""
+    """Return the template `query` with its variables replaced, for a lookup of `name` by an agent in `segment`.
+
+    Raises `InvalidRequest` for a long name, and `RequestFailed` for a large template that an earlier release has stored.
+    """
+    if len(name) > _MAX_NAME_LENGTH:
+        raise InvalidRequest(
+            f"the name of the query has {len(name)} characters, and the limit for a template is {_MAX_NAME_LENGTH}"
+        )
+    if excess := describe_template_excess(query):
+        raise RequestFailed(f"the template of this prepared query is too large, replace or delete it: {excess}")
     values = {
         "name.full": name,
         "name.prefix": query.name,
@@ -102,7 +130,7 @@ def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
         group_reference = _MATCH.fullmatch(variable)
         if group_reference is None:
             return values[variable]
-        number = int(group_reference[1])
+        number = int(group_reference[1].lstrip("0")[:9] or 0)
         return groups[number] if number < len(groups) else ""
 
     def fill(text: str) -> str:

@@ -289,7 +289,11 @@ async def _explain(server: ServerContext, request: r.PreparedQueryExecuteRequest
 async def _execute(
     server: ServerContext, executor: PreparedQueryExecutor, request: r.PreparedQueryExecuteRequest
 ) -> r.PreparedQueryExecuteResponse:
-    response = await executor.execute(_resolve(server, request), request)
+    query = _resolve(server, request)
+    if len(query.dns.ttl) > MAX_DURATION_LENGTH:
+        # An earlier release has stored it, and its agents would parse it for each DNS response.
+        query = replace(query, dns=replace(query.dns, ttl=""))
+    response = await executor.execute(query, request)
     return server.build_reply(partial(replace, response), request, 0)
 
 
@@ -318,9 +322,14 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
         query = replace(query, id=runtime.create_uuid())
     else:
         _require_existing_query(server, query.id)
+        query = replace(query, id=fold(query.id))
     if request.op in ("create", "update"):
         _validate_query(query)
-    elif request.op != "delete":
+        # A query without a name needs no token, so one that the state would refuse must not reach the log.
+        server.store.queries.validate(query)
+    elif request.op == "delete":
+        query = PreparedQuery(id=query.id)
+    else:
         raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
     return c.PreparedQueryChange(replace(request, token="", query=query))
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from discovery.model import commands as c
@@ -19,6 +20,7 @@ from discovery.telemetry import Metrics
 from . import propose
 from .autopilot import Autopilot
 from .cluster_id import ClusterIdCreator
+from .long_texts import report_long_texts
 from .reconcile import Reconciler
 from .session_timers import SessionTimers
 
@@ -118,7 +120,13 @@ class LeaderDuties(LeaderTasks):
         self._reconciler = reconciler
         self.sessions = SessionTimers(store, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
-        self._duties += [cluster_id.run, self._reconcile, autopilot.run, self._watch_sessions]
+        self._duties += [
+            cluster_id.run,
+            self._reconcile,
+            autopilot.run,
+            self._watch_sessions,
+            partial(report_long_texts, store, log),
+        ]
 
     def start(self) -> None:
         super().start()

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.extras import format_install_command
 from discovery.model.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
@@ -152,6 +152,12 @@ def find_unknown(config: Mapping[str, object], provider: str = PROVIDER) -> list
     if provider == VAULT:
         known |= {name.lower() for pair in (_NAMES | _VAULT_NAMES).items() for name in pair}
     return sorted(name for name in config if name.lower() not in known)
+
+
+def find_long_durations(config: Mapping[str, object]) -> list[str]:
+    """Return the names of the durations that are too long to parse. Release 0.3.0 and Consul store them as they were given."""
+    texts = {name: value for name, value in config.items() if name.lower().endswith("ttl") and isinstance(value, str)}
+    return [name for name, text in texts.items() if len(text) > MAX_DURATION_LENGTH]
 
 
 def _fold_names(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -6,6 +6,7 @@ With the provider `vault`, the keys are in Vault (`vault.py`), and the log has o
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -35,6 +36,7 @@ from discovery.features.mesh.ca.settings import (
     InvalidSettings,
     VaultRefused,
     describe_missing_hvac,
+    find_long_durations,
     find_unknown,
     parse_settings,
     refuse_misplaced_key,
@@ -48,6 +50,7 @@ from discovery.model.server_members import find_servers, is_current
 from discovery.server.context import ServerContext
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .primary import PrimaryDatacenter
 
@@ -56,6 +59,7 @@ if TYPE_CHECKING:
 
     from .vault import Vault
 
+_limited_log = RateLimitedLog(logging.getLogger(__name__))
 _CREATION_DELAY_SECONDS: Final = 0.5
 """Time after an election at which the first root is created, so that it does not delay the start. Requests do not wait for it."""
 _RETRY_SECONDS: Final = 0.1
@@ -319,6 +323,9 @@ class CertificateAuthority:
         authority = self._store.feature(MeshState).connect_ca.authority().value
         if authority is None:
             raise RequestFailed("cluster has no CA bootstrapped yet")
+        if names := find_long_durations(authority.config):
+            _limited_log.warning("CA has durations that are too long, uses the defaults; run connect ca set-config", names=names)
+            return replace(authority, config={name: value for name, value in authority.config.items() if name not in names})
         return authority
 
     def _read(self) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
