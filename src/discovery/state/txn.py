@@ -43,6 +43,14 @@ _MAX_KEYS_AT_ONCE: Final = 128
 """Number of operations on single keys that need no pause between them."""
 
 
+def is_read(op: TxnOp) -> bool:
+    """Return whether an operation changes nothing. If it has several parts, only the first one is executed."""
+    if op.kv is not None:
+        return op.kv.verb in _KV_READS
+    part = op.node or op.service or op.check
+    return part is None or part.verb == "get"
+
+
 class TxnOutcome(msgspec.Struct, frozen=True):
     """Errors of a transaction, or its results if there are none. Only the server that answers the client reads the results."""
 

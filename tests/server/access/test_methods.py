@@ -1,8 +1,12 @@
-"""Every RPC method with a token without permissions, and with only the permissions that it names."""
+"""Every RPC method with a token without permissions, and with only the permissions that it names.
+
+A refusal adds no entry to the log. `test_log_entries.py` checks that for more requests.
+"""
 
 import inspect
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -151,6 +155,10 @@ class Server(msgspec.Struct):
     async def call(self, method: Method[Any, Any], request: Any, token: str = ROOT) -> Any:
         return await self.node.call(method, _fill_in(request, self.ids, token))
 
+    def count_entries(self) -> int:
+        """Return the index of the last entry of the log."""
+        return self.node.server.replica.last_index
+
 
 def _fill_in(value: Any, ids: dict[str, str], token: str = "") -> Any:
     """Return a request with a token, and with the ids that the test has created."""
@@ -198,6 +206,17 @@ def _read(reply: Any, field: str) -> Any:
     return reply
 
 
+async def _adds_entries(server: Server, case: Case, token: str) -> bool:
+    """Return whether each of several calls makes the log longer. Earlier cases can cause a few delayed entries."""
+    for _ in range(10):
+        entries = server.count_entries()
+        with suppress(PermissionDenied):
+            await server.call(case.method, case.request, token)
+        if server.count_entries() == entries:
+            return False
+    return True
+
+
 async def _describe_problem(server: Server, case: Case) -> str:
     """Return what is wrong with the decisions about a request, or an empty text."""
     await server.tokens.grant("weak", "agent:write")
@@ -212,6 +231,8 @@ async def _describe_problem(server: Server, case: Case) -> str:
             return f"allowed with token {token!r}"
         if _read(reply, case.field):
             return f"not filtered with token {token!r}"
+    if await _adds_entries(server, case, "weak"):
+        return "adds an entry to the log without permissions"
     for missing in case.permissions if len(case.permissions) > 1 else ():
         await server.tokens.grant("partial", *(set(case.permissions) - {missing}))
         try:
@@ -220,6 +241,8 @@ async def _describe_problem(server: Server, case: Case) -> str:
                 return f"allowed without {missing}"
         except PermissionDenied:
             pass
+        if await _adds_entries(server, case, "partial"):
+            return f"adds an entry to the log without {missing}"
     await server.tokens.grant("enough", *case.permissions)
     try:
         reply = await server.call(case.method, case.request, "enough")

@@ -20,7 +20,7 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.timestamps import current_time
 from discovery.state.store import StateStore
-from discovery.state.txn import TxnOutcome
+from discovery.state.txn import TxnOutcome, is_read
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id, wait_for_virtual_ips
@@ -144,6 +144,11 @@ def _validate_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
     _validate_operations(request)
+    if all(map(is_read, request.ops)):
+        # Reads need no permission to write, so they must not reach the log.
+        await server.replica.read_barrier()
+        await server.replica.finish_entry()
+        return await _build_response(server.store.txn_read_in_chunks(request.ops))
     async with server.repeated_data.admit(server.store.catalog, request):
         return await _write_transaction(server, prepare, request)
 
@@ -165,6 +170,10 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
         return r.TxnResponse(errors=errors)
     outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
+    return await _build_response(outcome)
+
+
+async def _build_response(outcome: TxnOutcome) -> r.TxnResponse:
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 

@@ -1,6 +1,5 @@
 """`Session.*`. The error texts are Consul's."""
 
-import uuid
 from functools import partial
 
 from msgspec.structs import replace
@@ -19,17 +18,13 @@ from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.state.lookup import is_uuid
 from discovery.tasks import runtime
 
 
 def install(server: ServerContext, timers: SessionTimers) -> None:
     ttl_min = Duration.from_seconds(server.options.session_ttl_min)
-    server.add_write(
-        methods.SESSION_APPLY,
-        partial(_validate_session, ttl_min),
-        rule=Rule(check=_check_session_change),
-        duration=server.metrics.session_apply,
+    server.add_endpoint(
+        methods.SESSION_APPLY, partial(_apply, server, ttl_min), rule=Rule(check=_check_session_change), is_write=True
     )
     server.add_read(
         methods.SESSION_GET,
@@ -73,17 +68,24 @@ async def _renew(server: ServerContext, timers: SessionTimers, request: SessionS
     )
 
 
-def _validate_session(ttl_min: Duration, request: r.SessionRequest) -> c.SessionChange:
-    if request.op == "destroy":
-        if not request.session.id:
+async def _apply(server: ServerContext, ttl_min: Duration, request: r.SessionRequest) -> str:
+    if request.op == "create":
+        session = _new_session(ttl_min, request)
+    elif request.op == "destroy":
+        session = Session(id=request.session.id)
+        if not session.id:
             raise InvalidRequest("Must provide ID")
-        if not is_uuid(request.session.id):
-            # No such session exists, which is no error. The state would refuse this ID.
-            request = replace(request, session=Session(id=str(uuid.UUID(int=0))))
-        return c.SessionChange(replace(request, token=""))
-    if request.op != "create":
+        # Destroying an unknown session is no error and needs no permission, so it must not reach the log.
+        await server.dispatcher.wait_until_readable()
+        await server.replica.finish_entry()
+        if server.store.sessions.get(session.id).value is None:
+            return session.id
+    else:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
-    return c.SessionChange(replace(request, token="", session=_new_session(ttl_min, request)))
+    session_id: str = await server.propose(
+        c.SessionChange(replace(request, token="", session=session)), server.metrics.session_apply
+    )
+    return session_id
 
 
 def _new_session(ttl_min: Duration, request: r.SessionRequest) -> Session:

@@ -134,6 +134,11 @@ async def _write_intention(server: ServerContext, request: schema.IntentionReque
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     _require_same_source(server.store, request)
+    if request.op == "delete" and request.intention is not None and not request.is_by_name:
+        # An unknown ID needs no permission, so it must not reach the log.
+        await server.dispatcher.wait_until_readable()
+        await server.replica.finish_entry()
+        server.store.feature(MeshState).intentions.require_existing(request.intention.id, "delete")
     return await _propose(server, await asyncio.to_thread(_validate_intention, normalize, request))
 
 

@@ -150,16 +150,16 @@ class Intentions:
         if intention is None:
             raise InvalidRequest("Must provide an intention")
         if request.op == "delete":
-            self.remove(self._require_existing(intention.id, "delete"))
+            self.remove(self.require_existing(intention.id, "delete"))
         elif request.op == "create":
             self._put(intention, None)
         elif request.op == "update":
-            self._put(intention, self._require_existing(intention.id, "modify"))
+            self._put(intention, self.require_existing(intention.id, "modify"))
         else:
             raise InvalidRequest(f"Unknown intention operation: {request.op}")
         return intention.id
 
-    def _require_existing(self, intention_id: str, verb: str) -> Intention:
+    def require_existing(self, intention_id: str, verb: str) -> Intention:
         with error_context("Intention lookup failed: "):
             require_uuid(intention_id, "intention")
         existing = self.table.rows.get(intention_id)
