@@ -112,16 +112,17 @@ class PreparedQueries:
 
     def resolve(self, id_or_name: str, segment: str = "") -> QueryResult[PreparedQuery | None]:
         """Find a query by id, by name, or by the longest matching template prefix. Render it if it is a template."""
-        return self._topics.read(self._resolve(id_or_name, segment), QUERIES)
+        found = self.find(id_or_name)
+        return self._topics.read(render(found, id_or_name, segment) if found and is_template(found) else found, QUERIES)
 
-    def _resolve(self, id_or_name: str, segment: str) -> PreparedQuery | None:
+    def find(self, id_or_name: str) -> PreparedQuery | None:
+        """Find a query like `resolve`, but do not render it."""
         by_id = self.table.rows.get(fold(id_or_name))
         if by_id is not None:
             if is_template(by_id):
                 raise InvalidRequest("prepared query templates can only be resolved up by name, not by ID")
             return by_id
-        found = self._find_by_name(fold(id_or_name)) if id_or_name else None
-        return render(found, id_or_name, segment) if found is not None and is_template(found) else found
+        return self._find_by_name(fold(id_or_name)) if id_or_name else None
 
     def _find_by_name(self, name: str) -> PreparedQuery | None:
         """Find a query by its folded name, or the template with the longest prefix of `name`."""

@@ -106,17 +106,18 @@ def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:
             yield from _iterate_texts(f"{path}[{number}]", item)
 
 
-def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
-    """Return the template `query` with its variables replaced, for a lookup of `name` by an agent in `segment`.
-
-    Raises `InvalidRequest` for a long name, and `RequestFailed` for a large template that an earlier release has stored.
-    """
+def require_render_limits(query: PreparedQuery, name: str) -> None:
+    """Raise `InvalidRequest` for a long name, and `RequestFailed` for a large template that an earlier release has stored."""
     if len(name) > _MAX_NAME_LENGTH:
         raise InvalidRequest(
             f"the name of the query has {len(name)} characters, and the limit for a template is {_MAX_NAME_LENGTH}"
         )
     if excess := describe_template_excess(query):
         raise RequestFailed(f"the template of this prepared query is too large, replace or delete it: {excess}")
+
+
+def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
+    """Return the template `query` with its variables replaced, for a lookup of `name` by an agent in `segment`."""
     values = {
         "name.full": name,
         "name.prefix": query.name,

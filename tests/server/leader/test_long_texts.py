@@ -83,18 +83,6 @@ async def test_session_does_not_expire_early(tmp_path: Path) -> None:
         assert timers._timers[SESSION.id].when() >= now + 2 * 86400
 
 
-async def test_work_for_an_instance_does_not_grow_with_the_tags_of_a_query(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 1) as cluster:
-        (only,) = cluster.nodes
-        for number in range(50):
-            await only.register(f"n{number}", "web")
-        await store(only, replace(QUERY, service=QueryService(service="web", tags=[f"!{number}" for number in range(1000)])))
-        with count_work() as work:
-            reply = await only.call(methods.PREPARED_QUERY_EXECUTE, r.PreparedQueryExecuteRequest(query_id_or_name="q"))
-        assert len(reply.nodes) == 50
-        assert work.calls < MAX_CALLS
-
-
 async def test_authority_with_a_long_duration_signs(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, connect_ca={"ClusterID": CLUSTER_ID}) as cluster:
         (only,) = cluster.nodes

@@ -29,7 +29,7 @@ from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.chunks import join_result
 from discovery.state.lookup import has_meta, require_uuid
 from discovery.state.store import StateStore
-from discovery.state.templates import is_template, validate_template_syntax
+from discovery.state.templates import is_template, require_render_limits, validate_template_syntax
 from discovery.tasks import runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -306,6 +306,9 @@ async def _execute_remote(
 
 def _resolve(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
     """Find a query by id or name, and fill in its template."""
+    found = server.store.queries.find(request.query_id_or_name)
+    if found is not None and is_template(found):
+        require_render_limits(found, request.query_id_or_name)
     query = server.store.queries.resolve(request.query_id_or_name).value
     if query is None:
         raise NotFound("Query not found")
