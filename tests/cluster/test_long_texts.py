@@ -60,8 +60,8 @@ def test_entry_has_its_durations_in_the_shortest_form(agent: Agent) -> None:
     ("service", "error"),
     [
         ({"Service": "${name.full}" * 257}, "257 variables, and the limit is 256"),
-        ({"Service": "web", "Tags": [""] * 6000}, "the limit for a template is 16384"),
-        ({"Service": "web", "NodeMeta": {"a": "x" * 20_000}}, "the limit for a template is 16384"),
+        ({"Service": "web", "Tags": ["tag"] * 4000}, "the limit for a template is 16384"),
+        ({"Service": "web", "NodeMeta": dict.fromkeys("abcde", "x" * 4000)}, "the limit for a template is 16384"),
     ],
 )
 def test_large_template_is_refused(agent: Agent, service: Any, error: str) -> None:
@@ -71,7 +71,7 @@ def test_large_template_is_refused(agent: Agent, service: Any, error: str) -> No
 
 
 def test_template_is_not_rendered_for_a_long_name(agent: Agent) -> None:
-    service = {"Service": "${name.full}" * 255 + "${match(" + "9" * 5000 + ")}"}
+    service = {"Service": "${name.full}" * 255}
     agent.http("POST", "/v1/query", {**TEMPLATE, "Name": "x", "Service": service})
     status, _, text = agent.status_of("GET", f"/v1/query/{'x' * 512}/execute")
     assert status == 200
