@@ -29,7 +29,7 @@ from discovery.transport.filtering import load_parser
 from . import schema
 from .methods.attributes import OIDC, Attributes
 from .methods.bindings import bind, check_rule, check_token_name_format, clean_name, format_token_name
-from .methods.config import check_method, hide_client_secret
+from .methods.config import check_method, hide_secrets
 from .methods.verification import LoginVerifier
 
 if TYPE_CHECKING:
@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 _GLOBAL: Final = "global"
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _MAX_PERSON_LENGTH: Final = 128
+_MAX_FIELD_LENGTH: Final = 1024
+"""Limit for each text of a login that a server stores, in a token or in its memory."""
+_MAX_CODE_LENGTH: Final = 16 * 1024
 
 
 def install(server: ServerContext) -> None:
@@ -66,7 +69,7 @@ async def _read_method(service: AclService, request: schema.AuthMethodReadReques
         assert caller is not None
         method = service.acl.auth_methods.rows.get(fold(request.auth_method_name))
         if method is not None and not caller.authorizer.allows(ACL, Access.WRITE):
-            method = hide_client_secret(method)
+            method = hide_secrets(method)
         return service.acl.read(method, AUTH_METHODS)
 
     result = await service.query(request, read)
@@ -181,11 +184,13 @@ async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteReq
 
 async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.LoginRequest) -> a.AclToken:
     login = request.auth
+    meta = _encode_meta(login.meta)
+    _limit_fields(AuthMethod=login.auth_method)
     if not service.has_local_tokens:
         return await service.forward_to_primary(schema.ACL_LOGIN, request)
     method = _find_method(service, login.auth_method)
     attributes = await verifier.verify(method, login.bearer_token)
-    return await _create_token(service, method, attributes, "token created via login", _encode_meta(login.meta))
+    return await _create_token(service, method, attributes, "token created via login", meta)
 
 
 def _find_method(service: AclService, name: str) -> AuthMethod:
@@ -198,7 +203,16 @@ def _find_method(service: AclService, name: str) -> AuthMethod:
 
 
 def _encode_meta(meta: dict[str, str] | None) -> str:
-    return msgspec.json.encode(meta, order="sorted").decode() if meta else ""
+    """Return the metadata as the description of a token contains it. Raises `InvalidRequest`."""
+    text = msgspec.json.encode(meta, order="sorted").decode() if meta else ""
+    _limit_fields(Meta=text)
+    return text
+
+
+def _limit_fields(limit: int = _MAX_FIELD_LENGTH, /, **values: str) -> None:
+    for name, value in values.items():
+        if len(value) > limit:
+            raise InvalidRequest(f"Invalid login: {name} has {len(value)} characters, expected at most {limit}")
 
 
 async def _create_token(service: AclService, method: AuthMethod, attributes: Attributes, origin: str, meta: str) -> a.AclToken:
@@ -221,6 +235,9 @@ async def _create_token(service: AclService, method: AuthMethod, attributes: Att
         expiration_ttl=method.max_token_ttl,
         **msgspec.structs.asdict(bindings),
     )
+    if len(token.name) > _MAX_FIELD_LENGTH:
+        reason = f"TokenNameFormat gives a name of {len(token.name)} characters, expected at most {_MAX_FIELD_LENGTH}"
+        raise PermissionDenied(f"Permission denied: {reason}")
     row = create_token(service.acl, token, runtime.time_ns(), is_login=True)
     (stored,) = await service.server.propose(AclSet(tokens=[row]))
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
@@ -252,6 +269,7 @@ class _OidcLogins:
             return await service.forward_to_primary(schema.OIDC_AUTH_URL, request)
         params = request.auth
         _require_fields(AuthMethod=params.auth_method, RedirectURI=params.redirect_uri)
+        _limit_fields(AuthMethod=params.auth_method, ClientNonce=params.client_nonce)
         method, flow = await self._prepare(service, params.auth_method)
         return schema.AuthUrl(auth_url=await flow.begin(method, params, _encode_meta(params.meta), request.client))
 
@@ -260,6 +278,8 @@ class _OidcLogins:
             return await service.forward_to_primary(schema.OIDC_CALLBACK, request)
         params = request.auth
         _require_fields(AuthMethod=params.auth_method, State=params.state, Code=params.code)
+        _limit_fields(AuthMethod=params.auth_method, ClientNonce=params.client_nonce)
+        _limit_fields(_MAX_CODE_LENGTH, Code=params.code)
         method, flow = await self._prepare(service, params.auth_method)
         attributes, name, meta = await flow.finish(method, params)
         await load_parser()

@@ -3,10 +3,12 @@
 Source: RFC 7519, OpenID Connect Core 3.1.3.7, and Consul's documentation of the auth method `jwt`.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from discovery.model.duration import Duration
+from discovery.model.go_text import clean_text
 
 from .attributes import Attributes, from_claims
 from .config import JwtConfig
@@ -16,6 +18,7 @@ _DEFAULT_LEEWAY: Final = 150.0
 _DEFAULT_CLOCK_SKEW: Final = 60.0
 _PROVIDER_CLOCK_SKEW: Final = 300.0
 """Tolerance for `nbf` in tokens of an OIDC provider."""
+_MAX_SECONDS: Final = 2**63
 
 
 class InvalidClaim(Exception):
@@ -54,7 +57,8 @@ def _read_time(claims: Mapping[str, Any], name: str) -> float:
     value = claims.get(name)
     if value is None:
         return 0
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    # Python reads NaN and Infinity in JSON. A token with such a time would never expire.
+    if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < _MAX_SECONDS:
         raise InvalidClaim(f'claim "{name}" is not a number of seconds')
     return value
 
@@ -113,14 +117,17 @@ def find_missing(config: JwtConfig, *documents: Mapping[str, Any]) -> list[str]:
     return [source for source in (*config.value_claims, *config.list_claims) if _find(documents, source) is None]
 
 
-def check_no_references(config: JwtConfig, *documents: Mapping[str, Any]) -> None:
+def _check_no_references(config: JwtConfig, documents: Sequence[Mapping[str, Any]]) -> None:
     """Raise `InvalidClaim` if a mapped claim exists, but only in another place (OpenID Connect Core 5.6.2).
 
-    Entra ID does this with long lists of groups. As an empty list, they would satisfy a selector with `not in`.
+    Entra ID does this with long lists of groups, or sends only `hasgroups`. As an empty list, they would satisfy a selector
+    with `not in`.
     """
-    for source in find_missing(config, *documents):
+    for source in (*config.value_claims, *config.list_claims):
         name = source.split("/")[1] if source.startswith("/") else source.replace("~", "~0").replace("/", "~1")
-        if _find(documents, f"/_claim_names/{name}") is not None:
+        has_reference = _find(documents, f"/_claim_names/{name}") is not None
+        has_reference |= name == "groups" and _find(documents, "hasgroups") in (True, "true")
+        if has_reference and _find(documents, source) in (None, "", []):
             raise InvalidClaim(f'the provider has sent claim "{source}" only as a reference: it may have too many values')
 
 
@@ -129,6 +136,7 @@ def map_claims(config: JwtConfig, *documents: Mapping[str, Any]) -> Attributes:
 
     Raises `InvalidClaim`.
     """
+    _check_no_references(config, documents)
     values = {
         target: "" if (value := _find(documents, source)) is None else _to_text(value, source)
         for source, target in config.value_claims.items()
@@ -163,8 +171,8 @@ def _select(claims: Any, source: str) -> Any:
 def _to_text(value: Any, source: str) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    if isinstance(value, int | float):
+    if isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
         return str(int(value))
-    if isinstance(value, str):
+    if isinstance(value, str) and clean_text(value) == value:
         return value
-    raise InvalidClaim(f'claim "{source}" is neither text, a number nor a boolean, so it cannot be mapped')
+    raise InvalidClaim(f'claim "{source}" is neither text, a finite number nor a boolean, so it cannot be mapped')

@@ -45,8 +45,8 @@ _OIDC_NAMES: Final = {
     "is_verbose": "VerboseOIDCLogging",
 }
 _HIDDEN: Final = "<hidden>"
-_SECRETS: Final = ("oidcclientsecret", "oidcclientassertion")
-"""The second one has a private key. Only a method from a snapshot of Consul can contain it."""
+_SECRETS: Final = ("serviceaccountjwt", "oidcclientsecret", "oidcclientassertion")
+"""The last one has a private key. Only a method from a snapshot of Consul can contain it."""
 
 
 class JwtConfig(msgspec.Struct, frozen=True, rename=_JWT_NAMES, forbid_unknown_fields=True):
@@ -106,6 +106,9 @@ async def load_signing_keys() -> ModuleType:
 
 async def check_method(method: AuthMethod) -> None:
     """Raise `InvalidRequest` if the type or the settings of an auth method are invalid. No other system is contacted."""
+    for name, value in (method.config or {}).items():
+        if name.lower() in _SECRETS and value == _HIDDEN:
+            raise _invalid(f"'{name}' is {_HIDDEN}: set the secret, or read the method with a token that has acl:write")
     signing_keys = await load_signing_keys()
     if method.type == JWT:
         _check_jwt(read_jwt_config(method), signing_keys.load_public_key)
@@ -127,7 +130,7 @@ def read_oidc_config(method: AuthMethod) -> OidcConfig:
     return _convert(method, OidcConfig)
 
 
-def hide_client_secret(method: AuthMethod) -> AuthMethod:
+def hide_secrets(method: AuthMethod) -> AuthMethod:
     """Return a method for a token without `acl:write`. The names of settings may have any letter case."""
     config = method.config and {name: _HIDDEN if name.lower() in _SECRETS else value for name, value in method.config.items()}
     return msgspec.structs.replace(method, config=config)
@@ -193,8 +196,6 @@ def _check_oidc(method: AuthMethod, config: OidcConfig) -> None:
             raise _invalid(f"'{names[field]}' must not be set for type \"oidc\"")
     if not is_https(config.discovery_url):
         raise _invalid("'OIDCDiscoveryURL' must be a URL with https")
-    if config.client_secret == _HIDDEN:
-        raise _invalid(f"'OIDCClientSecret' is {_HIDDEN}: set the secret, or read the method with a token that has acl:write")
     if not config.uses_pkce:
         raise _invalid("'OIDCClientUsePKCE' cannot be false, because all logins use PKCE")
     if not method.max_token_ttl:

@@ -22,13 +22,13 @@ from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from .attributes import Attributes
-from .claims import InvalidClaim, check_id_token, check_no_references, find_missing, map_claims
+from .claims import InvalidClaim, check_id_token, find_missing, map_claims
 from .config import OidcConfig, is_https, read_oidc_config
 from .json_client import ProviderFailed, ProviderUnavailable, request_json
 from .pending_logins import PendingLogin, PendingLogins
 from .verification import LoginVerifier, build_refusal
 
-_MAX_FIELD_LENGTH: Final = 1024
+_MAX_CLIENT_LENGTH: Final = 1024
 _MAX_EXCHANGES: Final = 256
 _MAX_EXCHANGES_OF_CLIENT: Final = 32
 """Limits for the codes that are at the provider at one time. Each needs a socket, and any client can send one."""
@@ -50,14 +50,12 @@ class CodeFlow:
         config = read_oidc_config(method)
         if _remove_loopback_port(params.redirect_uri) not in map(_remove_loopback_port, config.redirect_uris):
             raise InvalidRequest(f'RedirectURI is not in AllowedRedirectURIs of auth method "{method.name}"')
-        if max(len(params.client_nonce), len(meta)) > _MAX_FIELD_LENGTH:
-            raise InvalidRequest(f"ClientNonce and Meta may have at most {_MAX_FIELD_LENGTH} characters each")
         with _explain_failure(method):
             endpoint = _get_endpoint(await self._load_metadata(config), "authorization_endpoint")
         state, nonce, code_verifier = (runtime.create_secret(32).hex() for _ in range(3))
         login = PendingLogin(
             method=method,
-            client=client[:_MAX_FIELD_LENGTH],
+            client=client[:_MAX_CLIENT_LENGTH],
             redirect_uri=params.redirect_uri,
             client_nonce=params.client_nonce,
             meta=meta,
@@ -100,7 +98,6 @@ class CodeFlow:
             if config.is_verbose:
                 self._log.debug("claims of a login", extra=fields(auth_method=method.name, claims=claims))
             name = next(claims[claim] for claim in _NAME_CLAIMS if claims.get(claim) and isinstance(claims[claim], str))
-            check_no_references(config, id_token, user)
             return map_claims(config, id_token, user), name, login.meta
 
     @contextmanager

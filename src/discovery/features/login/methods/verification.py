@@ -3,12 +3,15 @@
 Libraries for cryptography and HTTP are imported by the first login.
 """
 
+import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
+from weakref import WeakValueDictionary
 
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import AuthMethod
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.go_text import clean_text
 from discovery.tasks import load_module, runtime
 from discovery.transport.filtering import load_parser
 
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 _DEFAULT_ALGORITHMS: Final = ("RS256",)
 _MAX_KEY_SETS: Final = 64
 _MAX_BEARER: Final = 64 * 1024
+_MAX_REVIEWS: Final = 64
+"""Logins that one auth method sends to Kubernetes at one time. Each needs a socket, and any client can start one."""
 _SERVICE_NAME_ANNOTATION: Final = "consul.hashicorp.com/service-name"
 
 
@@ -30,6 +35,7 @@ class LoginVerifier:
 
     def __init__(self) -> None:
         self._remote_keys: BoundedMap[tuple[str, str], RemoteKeys] = BoundedMap(_MAX_KEY_SETS)
+        self._reviews: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def verify(self, method: AuthMethod, bearer: str) -> Attributes:
         """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed."""
@@ -46,7 +52,8 @@ class LoginVerifier:
                 config = read_jwt_config(method)
                 return map_claims(config, await self.read_claims(config, bearer))
             assert method.type == KUBERNETES
-            return await _verify_kubernetes(method, bearer)
+            async with self._reviews.setdefault(method.name, asyncio.Semaphore(_MAX_REVIEWS)):
+                return await _verify_kubernetes(method, bearer)
         except (InvalidClaim, DiscoveryError) as error:
             raise build_refusal(method, error) from None
 
@@ -56,7 +63,9 @@ class LoginVerifier:
         algorithm, key_id = header.get("alg"), str(header.get("kid") or "")
         allowed = config.algorithms or _DEFAULT_ALGORITHMS
         if algorithm not in allowed or algorithm not in ALGORITHMS:
-            raise InvalidClaim(f"the signature algorithm is {algorithm!r}, expected {' or '.join(allowed)} (JWTSupportedAlgs)")
+            raise InvalidClaim(
+                f"the signature algorithm is {algorithm!r:.100}, expected {' or '.join(allowed)} (JWTSupportedAlgs)"
+            )
         keys = await self._load_keys(config, key_id, algorithm)
         claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
         check_claims(claims, config, runtime.time(), keys.issuer)
@@ -90,7 +99,7 @@ def _read_header(bearer: str) -> dict[str, Any]:
 
     try:
         return jwt.get_unverified_header(bearer)
-    except (jwt.PyJWTError, ValueError):
+    except (jwt.PyJWTError, ValueError, RecursionError):
         raise InvalidClaim("the bearer token is not a JWT") from None
 
 
@@ -105,8 +114,8 @@ def _check_signature(bearer: str, keys: list["PublicKey"], algorithm: str) -> di
             return jwt.decode(bearer, key, algorithms=[algorithm], options=cast(Any, options))
         except jwt.InvalidSignatureError:
             continue
-        except (jwt.PyJWTError, ValueError) as error:
-            raise InvalidClaim(f"the bearer token is not valid: {error}") from None
+        except (jwt.PyJWTError, ValueError, RecursionError) as error:
+            raise InvalidClaim(f"the bearer token is not valid: {clean_text(str(error)[:200])}") from None
     raise InvalidClaim("no known key successfully validated the token signature")
 
 
