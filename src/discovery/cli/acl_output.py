@@ -4,6 +4,8 @@ import base64
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from .output import escape_unprintable
+
 AclObject: TypeAlias = Mapping[str, Any]
 """Object from a response of `/v1/acl/`."""
 
@@ -16,7 +18,7 @@ ROW_WIDTH: Final = 14
 
 
 def format_rows(width: int, rows: Mapping[str, object]) -> list[str]:
-    return [f"{label + ':':<{width}}{value}" for label, value in rows.items()]
+    return [f"{label + ':':<{width}}{escape_unprintable(str(value))}" for label, value in rows.items()]
 
 
 def format_metadata(item: AclObject, is_shown: bool) -> dict[str, object]:

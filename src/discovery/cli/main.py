@@ -5,9 +5,11 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Final, NamedTuple, TextIO, cast
 
 from .action import Action, Group, LazyCommand, format_command_list
+from .escaping import EscapingStream
 from .flags import HELP_FLAGS, LoadSchema, program_name
 
 _COMMANDS: Final[Mapping[str, LazyCommand]] = {
@@ -68,14 +70,18 @@ _UNKNOWN_COMMAND: Final = 127
 
 def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     """Run a command and return the exit code. Raises `SystemExit` after a help page or an invalid flag."""
-    if arguments and arguments[0] in ("agent", "etcd"):
+    is_agent = bool(arguments) and arguments[0] in ("agent", "etcd")
+    if is_agent:
         _hold_signals()
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
+    # The log of an agent has its own escapes.
+    out, err = (stream if is_agent else cast(TextIO, EscapingStream(stream)) for stream in (sys.stdout, sys.stderr))
     try:
-        code = _run_command(load_schema, arguments)
+        with redirect_stdout(out), redirect_stderr(err):
+            code = _run_command(load_schema, arguments)
         sys.stdout.flush()
         return code
     except KeyboardInterrupt:

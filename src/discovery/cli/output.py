@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from .errors import CommandError
+from .escaping import escape_controls
 from .flags import Arguments, Flag
 
 _STATUSES: Final = ("none", "alive", "leaving", "left", "failed")
@@ -51,13 +52,15 @@ def format_json(document: object, indent: int = 4) -> str:
 
 def format_table(rows: Iterable[Sequence[str]]) -> str:
     """Return rows as aligned columns with two spaces between them. The last column is not padded."""
-    lines = [list(row) for row in rows]
+    lines = [list(map(escape_unprintable, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(_COLUMN_GAP.join([*map(str.ljust, line[:-1], widths), line[-1]]) for line in lines)
 
 
 def write_bytes(data: bytes) -> None:
-    """Write bytes to stdout unchanged, after the text that was printed before."""
+    """Write data to stdout, after the text that was printed before. A file or a pipe receives it unchanged."""
+    if sys.stdout.isatty():
+        data = escape_controls(data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
     sys.stdout.flush()
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
@@ -79,7 +82,7 @@ def get_type(member: dict[str, Any]) -> str:
 
 
 def escape_unprintable(text: str) -> str:
-    """Escape line breaks and control characters, with which data from the cluster could control the terminal."""
+    """Escape line breaks too, and all other invisible characters, for data that must stay in its line or column."""
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)

@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Final, Self, TextIO
 
 from .errors import CommandError
+from .escaping import mark_sequence
 
 _DELAY_SECONDS: Final = 1.0
 _TERMINAL_INTERVAL_SECONDS: Final = 0.2
@@ -32,7 +33,9 @@ def _is_terminal(stream: TextIO) -> bool:
 
 def colourize(text: str, colour: Colour, stream: TextIO) -> str:
     """Return `text` for `stream`: in colour if that is a terminal and `NO_COLOR` is empty, otherwise unchanged."""
-    return f"\x1b[{colour}m{text}\x1b[0m" if _is_terminal(stream) and not os.environ.get("NO_COLOR") else text
+    if not _is_terminal(stream) or os.environ.get("NO_COLOR"):
+        return text
+    return mark_sequence(f"\x1b[{colour}m", stream) + text + mark_sequence("\x1b[0m", stream)
 
 
 def confirm(effect: str) -> None:
@@ -85,7 +88,7 @@ class Progress:
 
     def _erase(self) -> None:
         if self._is_visible:
-            print(_ERASE_LINE, end="", file=sys.stderr, flush=True)
+            print(mark_sequence(_ERASE_LINE, sys.stderr), end="", file=sys.stderr, flush=True)
             self._is_visible = False
 
     def _report(self) -> None:
@@ -106,5 +109,6 @@ class Progress:
             return
         # A line that wraps could not be erased.
         columns = os.get_terminal_size(sys.stderr.fileno()).columns or _DEFAULT_COLUMNS
-        print(_ERASE_LINE + colourize(line[: columns - 1], Colour.CYAN, sys.stderr), end="", file=sys.stderr, flush=True)
+        line = colourize(line[: columns - 1], Colour.CYAN, sys.stderr)
+        print(mark_sequence(_ERASE_LINE, sys.stderr) + line, end="", file=sys.stderr, flush=True)
         self._is_visible = True

@@ -10,6 +10,7 @@ from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_p
 from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
+from discovery.cli.escaping import escape_controls
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
@@ -57,7 +58,7 @@ def _show_pairs(args: Arguments, pairs: list[dict[str, Any]]) -> None:
         write_bytes(b"\n".join(_format_details(pair, encode=args.flag("base64")) for pair in pairs))
     else:
         for pair in pairs:
-            write_bytes(f"{pair['Key']}:".encode() + _format_value(pair, encode=args.flag("base64")) + b"\n")
+            write_bytes(f"{escape_controls(pair['Key'])}:".encode() + _format_value(pair, encode=args.flag("base64")) + b"\n")
 
 
 def _show_pair(args: Arguments, key: str, pairs: list[dict[str, Any]]) -> None:
@@ -79,7 +80,7 @@ def _format_value(pair: dict[str, Any], *, encode: bool) -> bytes:
 
 def _format_details(pair: dict[str, Any], *, encode: bool) -> bytes:
     names = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
-    rows = [*((name, str(pair[name])) for name in names), ("Session", pair.get("Session") or "-")]
+    rows = [*((name, escape_controls(str(pair[name]))) for name in names), ("Session", pair.get("Session") or "-")]
     # The value may be any bytes, so it cannot be formatted together with the text fields.
     label = "Value".ljust(max(map(len, names)) + _LABEL_GAP).encode()
     return format_fields(rows, _LABEL_GAP).encode() + b"\n" + (label + _format_value(pair, encode=encode)).rstrip(b" ") + b"\n"

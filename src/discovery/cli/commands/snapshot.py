@@ -116,7 +116,7 @@ def _inspect(args: Arguments) -> None:
         table = ""
         if args.flag("kvdetails"):
             report["StatsKV"] = groups = _measure_keys(args, file, conversion)
-            rows = ([escape_unprintable(group["Name"]), str(group["Count"]), str(group["Sum"])] for group in groups)
+            rows = ([group["Name"], str(group["Count"]), str(group["Sum"])] for group in groups)
             table = "\n" + format_table([["Key Name", "Count", "Bytes"], *rows])
     print(text, end="", file=sys.stderr)
     fields = {"ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version}

@@ -168,7 +168,7 @@ def _list(args: Arguments) -> None:
 def _format_list(status: RangeList) -> str:
     header = ["ID", "Start", "End", "Keys", "Size", "Limit", "Writes/s", "Leader", "Replicas", "State"]
     rows = [_format_range(each, _find_prefix(status, each.prefix)) for each in status.ranges]
-    lines = [format_table([header, *(list(map(escape_unprintable, row)) for row in rows)])] if rows else []
+    lines = [format_table([header, *rows])] if rows else []
     placed = {each.prefix for each in status.ranges}
     notes = [f'"{each.prefix}" has no range yet' for each in status.prefixes if each.prefix not in placed]
     notes += [f"Drained servers: {', '.join(status.draining)}"] if status.draining else []
@@ -272,7 +272,7 @@ def _format_plan(rows: Sequence[RangeStatus]) -> str:
     for row in rows:
         plan = row.recovery or RecoveryPlan()
         cells = [str(row.id), row.start, row.end or "(end)", row.state, plan.survivor or "-", " ".join(plan.lost) or "-"]
-        table.append(list(map(escape_unprintable, cells)))
+        table.append(cells)
     return (
         f"{format_table(table)}\n\n"
         "A range continues from its surviving replica with the newest log. This may be lost:\n"

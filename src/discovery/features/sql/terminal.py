@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import csv
+import io
 import json
 import math
 import os
@@ -16,7 +17,7 @@ from typing import Any, Final
 from discovery.cli.client import Client, create_client
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
-from discovery.cli.output import escape_unprintable, format_table, is_json, print_json
+from discovery.cli.output import escape_unprintable, format_table, is_json, print_json, write_bytes
 from discovery.cli.subprocesses import call_on_interrupt
 from discovery.cli.terminal import Progress
 
@@ -48,9 +49,10 @@ def print_query(args: Arguments, statement: str) -> None:
         keys = _make_unique(names)
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
     elif args.text("format") == "csv":
-        csv.writer(sys.stdout, lineterminator="\n").writerows(map(_format_cell, row) for row in lines)
+        csv.writer(text := io.StringIO(), lineterminator="\n").writerows(map(_format_cell, row) for row in lines)
+        write_bytes(text.getvalue().encode(errors="surrogateescape"))
     else:
-        print(format_table([escape_unprintable(_format_cell(value)) for value in row] for row in lines))
+        print(format_table([_format_cell(value) for value in row] for row in lines))
 
 
 def _run(client: Client, statement: str, kv_prefix: str) -> tuple[Sequence[Column], Result]:

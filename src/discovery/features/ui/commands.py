@@ -166,7 +166,7 @@ def _format_report(report: _Json) -> str:
 
 
 def _format_rows(*rows: tuple[str, ...]) -> str:
-    return format_table([escape_unprintable(cell) for cell in row] for row in rows)
+    return format_table(rows)
 
 
 def _list_sentences(report: _Json) -> Iterator[str]:

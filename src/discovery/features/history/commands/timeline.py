@@ -72,7 +72,7 @@ def _list_gaps_of_key(versions: list[Row], gaps: list[Row], start: str) -> list[
 
 def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]) -> None:
     changes = [(format_time(row["Time"]), *_describe_author(row), *to_cells(row)) for row in rows if row["Type"] != "gap"]
-    table = [("Time", "Token", "Agent", *header), *(tuple(map(escape_unprintable, cells)) for cells in changes)]
+    table = [("Time", "Token", "Agent", *header), *changes]
     has_authors = any("Author" in row for row in rows)
     lines = iter(format_table(table if has_authors else [(cells[0], *cells[3:]) for cells in table]).split("\n"))
     print(next(lines))
