@@ -301,3 +301,12 @@ async def test_invalid_and_excess_subscriptions_are_refused(tmp_path: Path) -> N
         await View().subscribe(client)
         with pytest.raises(RequestLimitExceeded):
             await View().subscribe(client)
+
+
+@pytest.mark.parametrize("field", ["service_name", "token"])
+async def test_subscription_with_a_very_long_text_is_refused(tmp_path: Path, field: str) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = cluster.nodes[0]
+        async with connect(server.address) as client:
+            with pytest.raises(DiscoveryError, match="expected at most 16384"):
+                await View(**{field: "a" * 100_000}).subscribe(client)

@@ -36,11 +36,12 @@ async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> by
     return encode_message({1: reply.success})
 
 
-async def _list_trust_bundles(admit: Callable[[], Awaitable[None]], _message: bytes, call: Call) -> bytes:
+async def _list_trust_bundles(admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> bytes:
     """Return no bundles, because there are no peers. That needs no token.
 
     The agent of each sidecar repeats this call without a pause, so a call with an index must wait.
     """
+    call.hold(len(message))
     with report_errors():
         await admit()
     if call.metadata.min_query_index not in (b"", b"0"):

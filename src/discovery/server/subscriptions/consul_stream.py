@@ -23,6 +23,8 @@ MIN_INSTANCES_TO_RESUME = 100
 """A smaller service gets a new snapshot. That costs little, and a client forgets its last error only when it gets an event."""
 _FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
 _MESSAGES_PER_STEP: Final = 256
+_COPIES_OF_REQUEST: Final = 4
+"""The subscription, its topic and the watch of the store each keep the name."""
 
 
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:
@@ -33,6 +35,7 @@ def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) ->
 
 
 async def _subscribe(publisher: Publisher, admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> None:
+    call.hold(_COPIES_OF_REQUEST * len(message))
     with report_errors():
         await admit()
         await _send_events(publisher, health_events.decode_request(message), call)

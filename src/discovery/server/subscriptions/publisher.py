@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Final
 
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, ViewInvalid
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
 from discovery.model.identifiers import fold
 from discovery.model.requests import ServiceSpecificRequest
 from discovery.server.access.call import Call
@@ -29,6 +29,8 @@ CONTACT_SECONDS = 5.0
 """Time between two checks of the contact with the leader, and the age from which the contact counts as lost."""
 _MIN_RECHECK_SECONDS: Final = 0.1
 _MAX_RECHECK_SECONDS: Final = 300.0
+_MAX_TEXT_LENGTH: Final = 16 * 1024
+"""Limit for each text of a request. A subscription keeps several copies of it, and hashes the name for each change."""
 _CUT_OFF: Final = "this server does not follow a leader, so its data may be old; use another server"
 
 _TopicKey = tuple[str, bool, str, str]
@@ -201,8 +203,12 @@ class Publisher:
 
         The subscription resumes at `min_query_index` if it can, else its first update is a snapshot. `cursor` is the one
         that the subscriber got with this index. None: its protocol has none.
-        Raises `NoLeader`, `TokenUnknown` and the errors of another datacenter.
+        Raises `InvalidRequest`, `NoLeader`, `TokenUnknown` and the errors of another datacenter.
         """
+        texts = {"ServiceName": request.service_name, "Token": request.token, "Datacenter": request.datacenter, "Cursor": cursor}
+        for field, text in texts.items():
+            if text and len(text) > _MAX_TEXT_LENGTH:
+                raise InvalidRequest(f"{field} of a subscription has {len(text)} characters, expected at most {_MAX_TEXT_LENGTH}")
         with ExitStack() as stack:
             if request.datacenter in ("", self._server.options.datacenter):
                 yield await self._subscribe_locally(request, cursor, stack)

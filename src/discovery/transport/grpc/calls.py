@@ -44,10 +44,13 @@ class Metadata:
     max_query_time: bytes = b""
     """Headers with which Consul's agents make a call a blocking query."""
     is_anonymous: bool = field(init=False)
+    size: int = field(init=False, compare=False)
+    """Length of the texts that the client has chosen."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "token", self.token.removeprefix("Bearer "))
         object.__setattr__(self, "is_anonymous", not (self.token or self.common_name))
+        object.__setattr__(self, "size", len(self.token) + len(self.min_query_index) + len(self.max_query_time))
 
 
 @dataclass(slots=True)
@@ -104,6 +107,8 @@ class Call(ABC):
     The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
     """
 
+    _held_bytes = 0
+
     def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
         self.client = client
         """IP address to which the time of the call is charged."""
@@ -137,6 +142,8 @@ class Call(ABC):
         if not isinstance(error, GrpcError):
             _log.error("gRPC call %s failed", self.route.path, exc_info=error)
             error = GrpcError(Status.INTERNAL, "internal error, see the log of the agent")
+        # The frames may contain a large request, and are often part of a reference cycle.
+        error.__traceback__ = error.__context__ = None
         self._finish(error.status, str(error))
 
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
@@ -176,6 +183,13 @@ class Call(ABC):
             self.route.counts.stream_responses += 1
             self.route.counts.sent_bytes += len(message)
             self._write_message(message)
+
+    def hold(self, size: int) -> None:
+        """Declare the bytes that the handler now keeps because of the client's requests. They count in the port's budget.
+
+        A handler that keeps a request, or anything that grows with its requests, must call this before it waits.
+        """
+        self._held_bytes = size
 
     async def drain(self) -> None:
         """Wait until the call is writable or has ended. If it already is, other tasks do not get to run."""
@@ -273,6 +287,9 @@ class Call(ABC):
 
     def _end(self, status: Status) -> None:
         self.has_ended = True
+        if self.route.kind == "bidi_stream":
+            # The budget no longer counts them, and this object may exist until the next garbage collection.
+            self._requests.clear()
         counts = self.route.counts
         counts.ended[status] += 1
         if counts.durations is not None:

@@ -195,7 +195,7 @@ class GrpcConnection(asyncio.Protocol):
             self._close()
         else:
             buffered += self._channel.unread_bytes + self._channel.running_bytes
-            buffered += sender.unsent_bytes if self._options.counts_responses else 0
+            buffered += int(sender.unsent_bytes * self._options.response_weight)
             self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
             self._budget.update(self, self._counted_bytes)
 

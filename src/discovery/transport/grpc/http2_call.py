@@ -21,8 +21,10 @@ from .options import GrpcOptions
 _WRITABLE_BYTES: Final = 64 * 1024
 _SMALL_RESPONSE_BYTES: Final = 1024
 """Size up to which a unary response is never refused, so that a client learns of its successful writes."""
-_SMALL_TOKEN_BYTES: Final = 1024
-"""Size up to which a token is covered by the estimate for the memory of a call."""
+_SMALL_METADATA_BYTES: Final = 1024
+"""Size up to which the headers are covered by the estimate for the memory of a call."""
+_QUEUE_ITEM_BYTES: Final = 48
+"""Memory of an empty request in the queue of a stream."""
 _MAX_UPLOADS: Final = 16
 _BYTES_PER_WORK: Final = 2048
 _PREFIX_BYTES: Final = MESSAGE_PREFIX.size
@@ -40,7 +42,7 @@ class Channel:
     client: str = ""
     unread_bytes: int = 0
     running_bytes: int = 0
-    """Size of the long tokens, and of the long or compressed requests of the calls in progress, after decompression."""
+    """Size of the long headers, the long or decompressed requests, and what handlers hold, for the calls in progress."""
     uploads: OrderedDict[GrpcCall, None] = field(default_factory=OrderedDict)
     """Calls whose current request is larger than a window. Only the first ones may continue, which bounds their memory."""
     new_timeouts: dict[GrpcCall, tuple[float, bytes]] = field(default_factory=dict)
@@ -65,10 +67,19 @@ class GrpcCall(Call):
         self._has_sent_headers = False
         self._partial: bytearray | None = None
         self._timer: asyncio.TimerHandle | None = None
-        if (token_bytes := len(head.metadata.token)) > _SMALL_TOKEN_BYTES:
-            self._partial, self._running_bytes = bytearray(), token_bytes
-            channel.running_bytes += token_bytes
+        if head.metadata.size > _SMALL_METADATA_BYTES:
+            self._add_running(head.metadata.size)
         Call.__init__(self, head.route, head.metadata, channel.client)
+
+    def hold(self, size: int) -> None:
+        if size != self._held_bytes and not self.has_ended:
+            self._add_running(size - self._held_bytes)
+            Call.hold(self, size)
+            self._channel.schedule_flush()
+
+    def _add_running(self, size: int) -> None:
+        self._running_bytes += size
+        self._channel.running_bytes += size
 
     def start_timer(self, started_at: float, timeout: bytes) -> None:
         try:
@@ -85,7 +96,7 @@ class GrpcCall(Call):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._partial is not None:
+        if self._partial is not None or self._running_bytes:
             self._discard_requests()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -95,7 +106,7 @@ class GrpcCall(Call):
             return
         if self._partial is None:
             size = len(data) - _PREFIX_BYTES
-            if size >= 0 and self.route.kind != "bidi_stream" and MESSAGE_PREFIX.unpack_from(data) == (False, size):
+            if size >= 0 and self.route.kind == "unary" and MESSAGE_PREFIX.unpack_from(data) == (False, size):
                 self.feed(data[_PREFIX_BYTES:])
                 return
             self._partial = bytearray()
@@ -114,11 +125,13 @@ class GrpcCall(Call):
             self._channel.receiver.work += 1 + len(message) // _BYTES_PER_WORK
             self._end_upload()
             if self.route.kind == "bidi_stream":
-                self._queued_bytes += _PREFIX_BYTES + len(message)
+                self._queued_bytes += _QUEUE_ITEM_BYTES + len(message)
             elif not self.has_ended:
-                self._running_bytes += len(message)
-                self._channel.running_bytes += len(message)
+                self._add_running(len(message))
             self.feed(message)
+            # One frame can contain many compressed requests of the largest size.
+            if self._queued_bytes > self._channel.options.max_unread_bytes:
+                break
         self._count_unread()
         if self._has_all_requests:
             return
@@ -155,7 +168,7 @@ class GrpcCall(Call):
 
     def _request_consumed(self, size: int) -> None:
         if not self.has_ended:
-            self._queued_bytes -= _PREFIX_BYTES + size
+            self._queued_bytes -= _QUEUE_ITEM_BYTES + size
             self._count_unread()
             self._update_window()
 

@@ -29,9 +29,9 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
     max_unsent_bytes: int = 32 * 2**20
     """The same for responses that the client has not read."""
     budget_bytes: int = 64 * 2**20
-    """Calls, requests and socket buffers of all connections. Beyond it, the connection with the largest share is closed."""
-    counts_responses: bool = False
-    """Whether queued responses count in `budget_bytes` too."""
+    """Calls, requests, socket buffers and what handlers hold. Beyond it, the connection with the largest share is closed."""
+    response_weight: float = 0.25
+    """Part of the queued responses that counts in `budget_bytes`. After a change, many clients get one at the same moment."""
     idle_timeout: float = 60.0
     """Time after which a connection without a new call or an open stream is closed. 0: never."""
     keepalive_min_time: float = 0.0

@@ -3,6 +3,7 @@
 import queue
 import signal
 import subprocess
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import repeat
@@ -25,6 +26,7 @@ from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request, d
 from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse_lookup
 from discovery.features.mesh.xds.reads import DnsRules
 from discovery.model.errors import InvalidRequest
+from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
 from tests.clients.go_suite import has_suitable_go
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
@@ -260,9 +262,11 @@ def test_stream_with_several_names_omits_none(mesh: Mesh) -> None:
 
 
 def create_session(identity: Identity | TokenUnknown) -> tuple[_Session, Mock]:
-    server = Mock(queries={}, dns=lambda: DnsRules("consul", only_passing=False, translate_wan_addrs=False))
+    server = Mock(
+        queries={}, query_counts=Counter(), dns=lambda: DnsRules("consul", only_passing=False, translate_wan_addrs=False)
+    )
     server.identities.resolve = AsyncMock(side_effect=repeat(identity))
-    return _Session(server, Mock()), server
+    return _Session(server, Mock(metadata=Metadata())), server
 
 
 @pytest.mark.parametrize("identity", [Identity(Authorizer([], allow_by_default=False, key="")), TokenUnknown()])

@@ -1,5 +1,6 @@
 """Parts of the mesh that run on every agent: the entry point of xDS, and `auto_encrypt`."""
 
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -27,6 +28,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = agent.options
     leaves = agent.http.api.share(create_leaf_certificates)
     queries: SharedQueries = {}
+    query_counts, stream_counts = Counter[str](), Counter[str]()
 
     async def serve_xds(module: str, stream: Call) -> None:
         try:
@@ -44,6 +46,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             ),
             is_leaving=lambda: agent.is_leaving,
             queries=queries,
+            query_counts=query_counts,
+            stream_counts=stream_counts,
         )
         await sessions.serve(server, stream)
 

@@ -1,7 +1,9 @@
 """Protobuf encoding of xDS messages and resources. No other module imports the packages of the extra `mesh`."""
 
 import hashlib
-from collections.abc import Iterable, Mapping
+import sys
+import typing
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
 # The import of a message registers its type, which `ParseDict` then finds by the name in `@type`.
@@ -21,21 +23,20 @@ import envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2
 import envoy.extensions.matching.common_inputs.network.v3.network_inputs_pb2
 import envoy.extensions.transport_sockets.tls.v3.tls_pb2
 import envoy.extensions.upstreams.http.v3.http_protocol_options_pb2  # noqa: F401
-from envoy.service.discovery.v3.discovery_pb2 import (
-    DeltaDiscoveryRequest,
-    DeltaDiscoveryResponse,
-    DiscoveryRequest,
-    DiscoveryResponse,
-)
+from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryResponse, DiscoveryResponse
 from google.protobuf.any_pb2 import Any
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessages
+from google.protobuf.struct_pb2 import Struct
 from msgspec import json
 
 from discovery.features.mesh.envoy.inputs import Resources
 from discovery.features.mesh.envoy.routes import build_closed_route_table
 from discovery.features.mesh.envoy.values import Json
 from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import encode_message
 
 CLUSTERS: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -46,6 +47,12 @@ TYPES: Final = (CLUSTERS, ENDPOINTS, SECRETS, LISTENERS, ROUTES)
 """Types of resources, in the order in which a proxy needs them."""
 MAX_NAMES: Final = 20_000
 """Limit for the resources of one type that a proxy can name."""
+_NAME_BYTES: Final = 150
+_RESOURCE_BYTES: Final = 500
+"""Estimated memory for the entries of a name, and of a resource, in the tables of a stream."""
+_MAX_METADATA_BYTES: Final = 64 * 1024
+_MAX_VERSION_LENGTH: Final = 64
+"""Our versions are shorter, so a truncated one still differs from all of them."""
 
 
 class Resource(NamedTuple):
@@ -82,35 +89,78 @@ class Response(NamedTuple):
     removed: Iterable[str]
 
 
+def _define_messages(**messages: Mapping[int, str]) -> Mapping[str, typing.Any]:
+    """Return classes of messages by name. A field is written as `[repeated] TYPE NAME`."""
+    file, field = FileDescriptorProto(name="requests.proto", syntax="proto3"), FieldDescriptorProto
+    scalars = {"string": field.TYPE_STRING, "bytes": field.TYPE_BYTES}
+    for message, fields in messages.items():
+        definitions = file.message_type.add(name=message).field
+        for number, text in fields.items():
+            *is_repeated, kind, name = text.split()
+            definitions.add(
+                name=name,
+                number=number,
+                label=field.LABEL_REPEATED if is_repeated else field.LABEL_OPTIONAL,
+                type=scalars.get(kind, field.TYPE_MESSAGE),
+                type_name=None if kind in scalars else f".{kind}",
+            )
+    return GetMessages([file])
+
+
+_MESSAGES: Final = _define_messages(
+    Node={1: "string id", 3: "bytes metadata", 6: "string user_agent_name"},
+    Error={2: "string message"},
+    Version={1: "string name", 2: "string version"},
+    DeltaDiscoveryRequest={
+        1: "Node node",
+        2: "string type_url",
+        3: "repeated string subscribe",
+        4: "repeated string unsubscribe",
+        5: "repeated bytes initial_versions",
+        6: "string nonce",
+        7: "Error error",
+    },
+    DiscoveryRequest={
+        1: "string version_info",
+        2: "Node node",
+        3: "repeated string names",
+        4: "string type_url",
+        5: "string nonce",
+        6: "Error error",
+    },
+)
+"""Requests with only the fields that the agent reads. With Envoy's types, 2 kB of gzip can become a million nested objects."""
+
+
 def decode_request(data: bytes) -> Request:
     """Decode a request. Raises `GrpcError`."""
     try:
-        request = DeltaDiscoveryRequest.FromString(data)
+        request = _MESSAGES["DeltaDiscoveryRequest"].FromString(data)
+        check_name_count(max(len(request.subscribe), len(request.unsubscribe), len(request.initial_versions)))
+        entries = map(_MESSAGES["Version"].FromString, request.initial_versions)
+        versions = {entry.name: entry.version[:_MAX_VERSION_LENGTH] for entry in entries}
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DeltaDiscoveryRequest") from None
-    added, removed, versions = (
-        request.resource_names_subscribe,
-        request.resource_names_unsubscribe,
-        request.initial_resource_versions,
-    )
-    check_name_count(max(len(added), len(removed), len(versions)))
-    error = request.error_detail.message if request.HasField("error_detail") else None
-    return Request(request.type_url, request.node.id, tuple(added), tuple(removed), dict(versions), request.response_nonce, error)
+    error = request.error.message if request.HasField("error") else None
+    added, removed = tuple(request.subscribe), tuple(request.unsubscribe)
+    return Request(request.type_url, request.node.id, added, removed, versions, request.nonce, error)
 
 
 def decode_full_request(data: bytes) -> Request:
     """Decode a request of the variant "state of the world". `subscribe` has all wanted names. Raises `GrpcError`."""
     try:
-        request = DiscoveryRequest.FromString(data)
+        request = _MESSAGES["DiscoveryRequest"].FromString(data)
+        if (size := len(request.node.metadata)) > _MAX_METADATA_BYTES:
+            raise GrpcError(Status.INVALID_ARGUMENT, f"node.metadata has {size} bytes, expected at most {_MAX_METADATA_BYTES}")
+        metadata = Struct.FromString(request.node.metadata).fields
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DiscoveryRequest") from None
-    check_name_count(len(request.resource_names))
-    metadata = request.node.metadata.fields
+    check_name_count(len(request.names))
     return Request(
         request.type_url,
-        subscribe=tuple(request.resource_names),
-        nonce=request.response_nonce,
-        error=request.error_detail.message if request.HasField("error_detail") else None,
+        subscribe=tuple(request.names),
+        nonce=request.nonce,
+        error=request.error.message if request.HasField("error") else None,
         token=metadata["token"].string_value if "token" in metadata else "",
         has_resources=bool(request.version_info),
         user_agent=request.node.user_agent_name,
@@ -125,6 +175,16 @@ def encode_full_response(kind: str, nonce: str, resources: Iterable[Resource]) -
 def check_name_count(count: int) -> None:
     if count > MAX_NAMES:
         raise GrpcError(Status.RESOURCE_EXHAUSTED, f"the proxy names {count} resources, expected at most {MAX_NAMES}")
+
+
+def measure_names(names: Collection[str]) -> int:
+    """Return the estimated bytes that a stream needs to keep these names."""
+    return sum(map(sys.getsizeof, names)) + len(names) * _NAME_BYTES
+
+
+def measure_snapshot(snapshot: Snapshot) -> int:
+    """Return the estimated bytes of encoded resources."""
+    return sum(2 * len(resource.data) + _RESOURCE_BYTES for group in snapshot.values() for resource in group.values())
 
 
 def encode_response(response: Response) -> bytes:
@@ -151,7 +211,12 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
 
 def encode_closed_routes(name: str) -> Resource:
     """Return a route table that refuses all requests. Unlike other resources, a route table cannot be removed."""
-    return encode_resource(ROUTES, build_closed_route_table(name))
+    return add_name(CLOSED_ROUTES, name)
+
+
+def add_name(template: Resource, name: str) -> Resource:
+    """Return a cluster or route table from one without a name. A client can ask for thousands, so this must cost little."""
+    return Resource(template.version, encode_message({1: name}) + template.data)
 
 
 def encode_resource(kind: str, content: Json, previous: Resource | None = None) -> Resource:
@@ -168,3 +233,6 @@ def _list_needs(content: Json) -> tuple[str, ...]:
         return (content["name"],)
     filters = [item["typed_config"] for chain in content.get("filter_chains", ()) for item in chain["filters"]]
     return tuple(item["rds"]["route_config_name"] for item in filters if "rds" in item)
+
+
+CLOSED_ROUTES: Final = encode_resource(ROUTES, {**build_closed_route_table("closed"), "name": ""})

@@ -6,13 +6,19 @@ is deleted. All streams with the same token and name share one set of encoded re
 
 A client continues with its last resources when its stream fails. So an error ends the stream only if the client has nothing yet,
 and its calls then fail with the text of that error. Later, a refusal removes the instances, and an outage changes nothing.
+
+So a stream with a refused token can stay open, and the port's budget counts all that it keeps. The queries outlive their streams,
+and have a limit of their own, of which each token gets a share.
 """
 
 import asyncio
 import logging
+import math
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -38,13 +44,16 @@ from .messages import (
     Request,
     Resource,
     Snapshot,
+    add_name,
     decode_full_request,
     encode_full_response,
     encode_resource,
     encode_resources,
+    measure_names,
+    measure_snapshot,
 )
 from .queries import QuerySet
-from .server import RETENTION_SECONDS, THREAD, TOKEN_CHECK_SECONDS, XdsServer
+from .server import RETENTION_SECONDS, SESSION_BYTES, THREAD, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
@@ -52,14 +61,42 @@ MAX_LISTENERS: Final = 100
 """Names that one stream can resolve. Current clients have a stream for each name."""
 _MAX_CLUSTERS: Final = 1000
 _MAX_NAME_LENGTH: Final = 2048
+_MAX_TOTAL_LENGTH: Final = 256 * 1024
+"""Limit for all names of one request."""
 _MAX_QUERIES: Final = 30_000
-"""Limit for the queries of all streams, beyond which no further name is resolved."""
+"""Limit for the queries of all gRPC clients. A name needs two, and one for each target of its chain."""
+_RESERVED_QUERIES: Final = 10_000
+_SMALL_SHARE: Final = 100
+"""A token with at least `_SMALL_SHARE` queries cannot use the reserved ones."""
+_FORMER_CLUSTER: Final = encode_resource(CLUSTERS, build_cluster(""))
 _NAME: Final = re.compile(r"[\w-]{1,128}(\.[\w-]{1,128}){0,9}\.?", re.ASCII)
 _RETRY_SECONDS: Final = 1.0
+_REFUSAL_SECONDS: Final = 5.0
+"""Time between two checks of a refused name. Nothing reports that an unknown token has been created."""
+_UNNAMED_SECONDS: Final = 5.0
+"""Time for which a stream may name no listener. A client that reconnects may ask for its clusters first."""
 _WAITING_SECONDS: Final = 5.0
 """Time for which the calls of a new client wait for the servers, before they fail."""
 _RECONNECT_SECONDS: Final = 30.0
 """Time for which a client that reconnects does not lose all instances: a restarted agent must register and check them again."""
+
+
+class _TooManyQueries(DiscoveryError):
+    """Refusal of a query, because its token has used up its share."""
+
+
+def _acquire_query(counts: Counter[str], accessor: str) -> Callable[[], None]:
+    """Count a query of a token, and return the function that ends this. Raises `_TooManyQueries`.
+
+    A token gets another query while it has fewer than are free. So it can use half of what the others have left.
+    """
+    free = _MAX_QUERIES - counts.total()
+    if free <= 0:
+        raise _TooManyQueries(f"the gRPC clients of this agent have reached the limit of {_MAX_QUERIES} queries, share tokens")
+    if counts[accessor] >= (share := max(free - _RESERVED_QUERIES, _SMALL_SHARE)):
+        raise _TooManyQueries(f"the token has reached its share of {share} queries at this agent, resolve fewer names with it")
+    counts[accessor] += 1
+    return partial(decrement, counts, accessor)
 
 
 class _Resolution(NamedTuple):
@@ -175,25 +212,37 @@ class _Session:
         self._has_resources = False
         self._keeps_instances_until = 0.0
         self._waits_until = asyncio.get_running_loop().time() + _WAITING_SECONDS
+        self._needs_listener_at = asyncio.get_running_loop().time() + _UNNAMED_SECONDS
+        self._has_request = False
+        self._own_bytes = SESSION_BYTES
+        """Memory that counts in the budget besides the names."""
 
     async def run(self) -> None:
+        self._count_memory()
         tasks = BackgroundTasks()
         try:
-            loops = (self._receive_requests(), self._update_on_changes())
+            loops = (receive_requests(self._stream, self._handle), self._update_on_changes())
             await next(asyncio.as_completed([tasks.spawn(loop, expected=(GrpcError,)) for loop in loops]))
         finally:
-            asyncio.get_running_loop().call_later(RETENTION_SECONDS if self._resolutions else 0, self._queries.close)
+            self._queries.close(RETENTION_SECONDS if self._resolutions else 0)
             await tasks.cancel_all()
 
-    async def _receive_requests(self) -> None:
-        pauses = Pauses()
-        while (message := await self._stream.receive()) is not None:
-            self._apply(decode_full_request(message))
-            self._send_responses()
-            await pauses.pause_if_due()
+    def _count_memory(self) -> None:
+        names = sum(measure_names(each.versions) for each in self._subscriptions.values())
+        self._stream.hold(self._own_bytes + names + len(self._own_token))
+
+    def _handle(self, message: bytes) -> None:
+        self._apply(decode_full_request(message))
+        self._count_memory()
+        self._send_responses()
 
     def _apply(self, request: Request) -> None:
         self._own_token = self._own_token or request.token
+        if len(self._own_token) > _MAX_NAME_LENGTH:
+            raise GrpcError(Status.INVALID_ARGUMENT, f"the token is too long, expected at most {_MAX_NAME_LENGTH} characters")
+        if not self._has_request:
+            self._has_request = True
+            self._queries.changed.set()
         # Only the first request of a stream must describe the client.
         self._timeout_margin = self._timeout_margin or get_timeout_margin(request.user_agent)
         if (subscription := self._subscriptions.get(request.type)) is None:
@@ -204,6 +253,9 @@ class _Session:
             )
         if any(len(name) > _MAX_NAME_LENGTH for name in request.subscribe):
             raise GrpcError(Status.INVALID_ARGUMENT, f"a name is too long, expected at most {_MAX_NAME_LENGTH} characters")
+        if (length := sum(map(len, request.subscribe))) > _MAX_TOTAL_LENGTH:
+            text = f"the names of the resources have {length} characters, expected at most {_MAX_TOTAL_LENGTH}"
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, text)
         if request.error is not None:
             _log.error(
                 "gRPC client rejected an update, and continues without it", client=self._stream.client, error=request.error[:2000]
@@ -211,6 +263,7 @@ class _Session:
         if request.has_resources and not self._has_resources:
             self._has_resources, self._keeps_instances_until = True, asyncio.get_running_loop().time() + _RECONNECT_SECONDS
         if request.type == LISTENERS and subscription.versions.keys() != set(request.subscribe):
+            self._needs_listener_at = math.inf if request.subscribe else asyncio.get_running_loop().time() + _UNNAMED_SECONDS
             self._queries.changed.set()
         subscription.versions = {name: subscription.versions.get(name, "") for name in request.subscribe}
         if request.nonce == subscription.pending_nonce:
@@ -242,11 +295,11 @@ class _Session:
         if not changed and all(versions.values()):
             return {}
         # Calls still use a cluster that the routes have left, until the client no longer asks for it.
-        return {name: known.get(name) or encode_resource(CLUSTERS, build_cluster(name)) for name in versions}
+        return {name: known.get(name) or add_name(_FORMER_CLUSTER, name) for name in versions}
 
     async def _update_on_changes(self) -> None:
-        loop, changed, identities = asyncio.get_running_loop(), self._queries.changed, self._server.identities
-        await changed.wait()
+        changed, identities = self._queries.changed, self._server.identities
+        await self._wait_for_change()
         while True:
             changed.clear()
             token = self._own_token or self._server.access.tokens.default
@@ -254,43 +307,69 @@ class _Session:
             try:
                 await self._update(token)
                 self._send_responses()
-                must_retry = self._errors or loop.time() < self._keeps_instances_until
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_RETRY_SECONDS if must_retry else TOKEN_CHECK_SECONDS):
-                        await changed.wait()
+                await self._wait_for_change()
             finally:
                 unsubscribe()
 
+    async def _wait_for_change(self) -> None:
+        """Wait until an update is due. Raises `GrpcError` if the stream has named no listener for too long."""
+        clock = asyncio.get_running_loop().time
+        seconds = _REFUSAL_SECONDS if self._errors else TOKEN_CHECK_SECONDS
+        if any(_get_status(error) == Status.UNAVAILABLE for error in self._errors.values()):
+            seconds = _RETRY_SECONDS
+        if clock() < self._keeps_instances_until:
+            seconds = min(seconds, max(self._keeps_instances_until - clock(), _RETRY_SECONDS))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(seconds, self._needs_listener_at - clock())):
+                await self._queries.changed.wait()
+        if clock() >= self._needs_listener_at:
+            raise GrpcError(
+                Status.INVALID_ARGUMENT, f"the client names no listener, expected one within {_UNNAMED_SECONDS:.0f} s"
+            )
+
     async def _update(self, token: str) -> None:
-        errors = await self._read(token)
+        try:
+            errors = await self._read(token)
+        except _TooManyQueries as error:
+            self._queries.close()
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, error.text) from None
         names = self._subscriptions[LISTENERS].versions
         self._resolutions = {name: self._resolutions[name] for name in names if name in self._resolutions}
         if errors and not self._has_resources and errors.keys() == names.keys():
             error = next(iter(errors.values()))
             if _get_status(error) != Status.UNAVAILABLE or asyncio.get_running_loop().time() >= self._waits_until:
                 raise GrpcError(_get_status(error), error.text)
+        pauses = Pauses()
         for name, error in errors.items():
             if str(error) == str(self._errors.get(name)):
                 continue
+            await pauses.pause_if_due()
             if _get_status(error) != Status.UNAVAILABLE:
                 self._resolutions[name] = _Resolution(encode_resources(build_closed_resources(name), {}))
             _log.warning("name for a gRPC client is not resolved", client=self._stream.client, name=name[:100], error=error.text)
         self._errors = errors
+        # The resources of the other names belong to their queries.
+        refused = {name for name, error in errors.items() if _get_status(error) != Status.UNAVAILABLE}
+        closed = sum(measure_snapshot(self._resolutions[name].snapshot) for name in refused & self._resolutions.keys())
+        is_served = bool(self._resolutions.keys() - refused)
+        self._own_bytes = closed + measure_names([error.text for error in errors.values()]) + (0 if is_served else SESSION_BYTES)
+        self._count_memory()
 
     async def _read(self, token: str) -> dict[str, DiscoveryError]:
-        """Take the latest resources of each name. Return the errors of the names that have none."""
+        """Take the latest resources of each name. Return the errors of those that have none. Raises `_TooManyQueries`."""
         server, errors = self._server, {}
         try:
             identity = await server.identities.resolve(token)
         except DiscoveryError as error:
             if is_lasting_refusal(error):
                 self._queries.close()
-            return dict.fromkeys(self._subscriptions[LISTENERS].versions, error)
+                if not self._has_resources:
+                    raise GrpcError(_get_status(error), error.text) from None
+            return dict.fromkeys(self._subscriptions[LISTENERS].versions, error.with_traceback(None))
         authorizer, rules = identity.authorizer, server.dns()
         caller = server.caller._replace(token=token, permissions=authorizer.key)
         names = self._subscriptions[LISTENERS].versions
-        if len(server.queries) > _MAX_QUERIES and names.keys() - self._resolutions.keys():
-            raise GrpcError(Status.RESOURCE_EXHAUSTED, "the agent resolves too many names, let its clients share tokens")
+        self._queries.acquire = partial(_acquire_query, server.query_counts, identity.accessor_id)
         self._queries.mark_unused()
         for name in names:
             # The servers check this too. But all clients share the limit for queries, so a refused name must not start one.
@@ -301,6 +380,8 @@ class _Session:
                 continue
             reads_nodes = authorizer.allows_all(NODE, Access.READ)
             query = self._queries.derive(_resolve, caller, name, rules, reads_nodes, self._timeout_margin)
+            if isinstance(query.error, _TooManyQueries):
+                raise _TooManyQueries(query.error.text)
             if query.value is not None:
                 self._resolutions[name] = query.value
             elif query.error is not None:

@@ -31,6 +31,9 @@ class Query(Generic[T]):
         self.value: T | None = None
         self.error: DiscoveryError | None = None
         self.subscribers: OrderedSet[asyncio.Event] = OrderedSet()
+        self.retention: asyncio.TimerHandle | None = None
+        """Timer until which the query continues without a subscriber."""
+        self.release: Callable[[], None] = lambda: None
         self._task = start_task(keep_running(self._run, read))
 
     @property
@@ -51,6 +54,7 @@ class Query(Generic[T]):
 
     def stop(self) -> None:
         cancel_task(self._task)
+        self.release()
 
     async def _run(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
         await follow(
@@ -82,13 +86,15 @@ class Query(Generic[T]):
 
 
 SharedQueries: TypeAlias = dict[Hashable, Query[Any]]
+Acquire: TypeAlias = Callable[[], Callable[[], None]]
+"""Function that counts a new query in a limit, or raises `DiscoveryError`. Its result is called when the query ends."""
 
 
 class _DerivedQuery(Query[T]):
     """Value that `compute` derives from further queries, again after each change of them."""
 
-    def __init__(self, shared: SharedQueries, compute: Callable[["QuerySet", T | None], Awaitable[T | None]]) -> None:
-        self._inputs = QuerySet(shared)
+    def __init__(self, inputs: "QuerySet", compute: Callable[["QuerySet", T | None], Awaitable[T | None]]) -> None:
+        self._inputs = inputs
         super().__init__(partial(self._compute, compute))
 
     def stop(self) -> None:
@@ -105,7 +111,7 @@ class _DerivedQuery(Query[T]):
             try:
                 value = await compute(self._inputs, self.value)
             except DiscoveryError as error:
-                self._publish(self.value, error)
+                self._publish(self.value, error.with_traceback(None))
                 continue
             if value is not None:
                 self._inputs.release_unused()
@@ -113,9 +119,10 @@ class _DerivedQuery(Query[T]):
 
 
 class QuerySet:
-    """Queries of one proxy. `changed` is set when one of them has a new result."""
+    """Queries of one proxy. `changed` is set when one of them has a new result. `acquire` also applies to derived ones."""
 
-    def __init__(self, shared: SharedQueries) -> None:
+    def __init__(self, shared: SharedQueries, acquire: Acquire = lambda: lambda: None) -> None:
+        self.acquire = acquire
         self.changed = asyncio.Event()
         self._shared = shared
         self._subscribed: set[Hashable] = set()
@@ -134,12 +141,16 @@ class QuerySet:
         """
         return self._subscribe(
             (compute, args, *kwargs.items()),
-            lambda: _DerivedQuery[T](self._shared, lambda queries, previous: compute(queries, previous, *args, **kwargs)),
+            lambda: _DerivedQuery[T](
+                QuerySet(self._shared, self.acquire), lambda queries, previous: compute(queries, previous, *args, **kwargs)
+            ),
         )
 
     def _subscribe(self, key: Hashable, start: Callable[[], Query[T]]) -> Query[T]:
         if key not in self._shared:
+            release = self.acquire()
             self._shared[key] = start()
+            self._shared[key].release = release
         self._shared[key].subscribers.add(self.changed)
         self._subscribed.add(key)
         self._used.add(key)
@@ -159,10 +170,28 @@ class QuerySet:
         """Unsubscribe from the queries for which `watch` was not called since `mark_unused`."""
         for key in self._subscribed - self._used:
             self._shared[key].subscribers.discard(self.changed)
-            if not self._shared[key].subscribers:
-                self._shared.pop(key).stop()
+            _stop_if_unused(self._shared, key)
         self._subscribed &= self._used
 
-    def close(self) -> None:
+    def close(self, retention_seconds: float = 0) -> None:
+        """Unsubscribe from all queries, which continue for at least `retention_seconds`.
+
+        The timer belongs to the query, so that a client leaves nothing behind however often it connects.
+        """
+        for key in self._subscribed if retention_seconds else ():
+            query = self._shared[key]
+            if query.retention is not None:
+                query.retention.cancel()
+            query.retention = asyncio.get_running_loop().call_later(retention_seconds, _end_retention, self._shared, key)
         self.mark_unused()
         self.release_unused()
+
+
+def _end_retention(shared: SharedQueries, key: Hashable) -> None:
+    shared[key].retention = None
+    _stop_if_unused(shared, key)
+
+
+def _stop_if_unused(shared: SharedQueries, key: Hashable) -> None:
+    if not shared[key].subscribers and shared[key].retention is None:
+        shared.pop(key).stop()

@@ -1,7 +1,13 @@
-"""Streams of proxies: access control, and an update whenever an input changes."""
+"""Streams of proxies: access control, and an update whenever an input changes.
+
+The port's budget counts the memory that a client can choose: a stream that is not authorized yet, names that the agent does not
+know, and further streams of the same proxy. It does not count a proxy's own resources. The budget closes the largest connection,
+so a caller without a token could otherwise make it close that of a large proxy.
+"""
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,7 +29,17 @@ from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
 from .collector import Build, Collector, get_service_name
-from .messages import LISTENERS, SECRETS, Request, Snapshot, decode_request, encode_resources, encode_response
+from .messages import (
+    LISTENERS,
+    SECRETS,
+    Request,
+    Snapshot,
+    decode_request,
+    encode_resources,
+    encode_response,
+    measure_names,
+    measure_snapshot,
+)
 from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
 from .subscriptions import Subscriptions
@@ -39,6 +55,8 @@ RETENTION_SECONDS: Final = 300.0
 """Time for which the queries of a closed stream continue, so that its proxy can restart while the servers are away."""
 TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
+SESSION_BYTES: Final = 16 * 1024
+"""Estimated memory of the tasks and tables of a stream."""
 _LOADING_SECONDS: Final = 3.0
 """Time for which a new stream waits for slow upstreams, before it sends the other resources."""
 _GATEWAY_LOADING_SECONDS: Final = 20.0
@@ -55,6 +73,10 @@ class XdsServer(NamedTuple):
     dns: Callable[[], DnsRules]
     is_leaving: Callable[[], bool]
     queries: SharedQueries
+    query_counts: Counter[str]
+    """Queries that gRPC clients have started, by the accessor of their token."""
+    stream_counts: Counter[str]
+    """Authorized streams, by the ID of their proxy."""
 
 
 async def serve(server: XdsServer, stream: Call) -> None:
@@ -64,6 +86,23 @@ async def serve(server: XdsServer, stream: Call) -> None:
     except GrpcError as error:
         _limited_log.warning("xDS stream refused", error=str(error))
         raise
+
+
+async def receive_requests(stream: Call, handle: Callable[[bytes], None]) -> None:
+    """Pass each request to `handle`. A client that does not read its responses cannot cause further ones."""
+    pauses = Pauses()
+    while (message := await stream.receive()) is not None:
+        handle(message)
+        # An idle stream must not keep its last request.
+        del message
+        await stream.drain()
+        await pauses.pause_if_due()
+
+
+def decrement(counts: Counter[str], key: str) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]
 
 
 class _Session:
@@ -79,23 +118,33 @@ class _Session:
         self._loading_ends = 0.0
         """Until when the first update with new queries waits for them. 0: it was sent."""
         self._problems: set[str] = set()
+        self._is_duplicate = False
+        self._own_bytes = SESSION_BYTES
+        """Memory that counts in the budget besides the names."""
 
     @property
     def _token(self) -> str:
         return self._stream.metadata.token or self._server.access.tokens.default
 
     async def run(self) -> None:
+        self._count_memory()
         await self._identify()
         self._service = await self._wait_for_proxy()
         await self._authorize(self._service)
         _log.debug("proxy connected", extra=fields(proxy=self._service.id))
-        tasks = BackgroundTasks()
+        tasks, counts, proxy_id = BackgroundTasks(), self._server.stream_counts, self._service.id
+        self._is_duplicate = proxy_id in counts
+        counts[proxy_id] += 1
         try:
-            loops = (self._watch_registration(), self._receive_requests(), self._update_on_changes())
+            loops = (self._watch_registration(), receive_requests(self._stream, self._handle), self._update_on_changes())
             await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
         finally:
-            asyncio.get_running_loop().call_later(RETENTION_SECONDS, self._queries.close)
+            decrement(counts, proxy_id)
+            self._queries.close(RETENTION_SECONDS)
             await tasks.cancel_all()
+
+    def _count_memory(self) -> None:
+        self._stream.hold(self._own_bytes + self._subscriptions.measure_unknown(self._snapshot))
 
     # --- Registration and token ---------------------------------------------------------------------------------------
 
@@ -104,15 +153,21 @@ class _Session:
         local = self._server.local
         with suppress(TimeoutError):
             async with asyncio.timeout(_REGISTRATION_SECONDS):
-                request = decode_request(await self._stream.receive() or b"")
-                if not request.proxy_id:
-                    raise GrpcError(Status.INVALID_ARGUMENT, "node.id is empty, expected the service ID of the proxy")
-                self._subscriptions.apply(request)
-                while (service := local.registration(request.proxy_id)) is None:
-                    _limited_log.info("proxy is not registered, its xDS stream waits", proxy=request.proxy_id[:200])
-                    await local.wait_for_service_change(request.proxy_id)
+                proxy_id = self._apply_first(decode_request(await self._stream.receive() or b""))
+                while (service := local.registration(proxy_id)) is None:
+                    _limited_log.info("proxy is not registered, its xDS stream waits", proxy=proxy_id[:200])
+                    await local.wait_for_service_change(proxy_id)
                 return service
         raise GrpcError(Status.NOT_FOUND, "the proxy is not registered with this agent, register it or correct node.id")
+
+    def _apply_first(self, request: Request) -> str:
+        """Record the first request, and return the ID of its proxy."""
+        if not request.proxy_id:
+            raise GrpcError(Status.INVALID_ARGUMENT, "node.id is empty, expected the service ID of the proxy")
+        self._subscriptions.apply(request)
+        self._own_bytes += measure_names([request.proxy_id])
+        self._count_memory()
+        return request.proxy_id
 
     async def _watch_registration(self) -> None:
         while True:
@@ -138,15 +193,12 @@ class _Session:
 
     # --- Requests and responses ---------------------------------------------------------------------------------------
 
-    async def _receive_requests(self) -> None:
-        pauses = Pauses()
-        while (message := await self._stream.receive()) is not None:
-            request = decode_request(message)
-            if request.error is not None:
-                self._log_rejection(request)
-            self._subscriptions.apply(request)
-            self._send_responses()
-            await pauses.pause_if_due()
+    def _handle(self, message: bytes) -> None:
+        request = decode_request(message)
+        if request.error is not None:
+            self._log_rejection(request)
+        self._subscriptions.apply(request)
+        self._send_responses()
 
     def _log_rejection(self, request: Request) -> None:
         # Envoy's error may quote the resource.
@@ -162,6 +214,7 @@ class _Session:
         if self._snapshot:
             for response in self._subscriptions.take_responses(self._snapshot, is_complete=self._is_complete):
                 self._stream.send(encode_response(response))
+        self._count_memory()
 
     # --- Updates ------------------------------------------------------------------------------------------------------
 
@@ -205,6 +258,7 @@ class _Session:
             self._queries.release_unused()
             self._snapshot, found = await asyncio.get_running_loop().run_in_executor(THREAD, _encode, build, self._snapshot)
             self._is_complete, self._loading_ends = collector.is_complete or not self._snapshot[LISTENERS], 0.0
+            self._own_bytes = SESSION_BYTES + measure_snapshot(self._snapshot) if self._is_duplicate else 0
             self._send_responses()
             problems.update(found)
         for problem in sorted(problems - self._problems):

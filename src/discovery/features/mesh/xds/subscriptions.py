@@ -11,6 +11,7 @@ from discovery.features.mesh.envoy.sidecar import PUBLIC_LISTENER
 from discovery.features.mesh.envoy.tls import LEAF, ROOTS
 
 from .messages import (
+    CLOSED_ROUTES,
     CLUSTERS,
     ENDPOINTS,
     LISTENERS,
@@ -23,11 +24,14 @@ from .messages import (
     Snapshot,
     check_name_count,
     encode_closed_routes,
+    measure_names,
 )
 
 _ALL: Final = "*"
 _MANY_ROUTES: Final = 50
 """Number of route tables from which they share a response, because one exchange for each would take too long."""
+_MAX_CLOSED_ROUTES: Final = 500
+"""Number of unknown route tables that one response closes. The others follow after its acknowledgement."""
 _NEEDED_TYPE: Final = {CLUSTERS: ENDPOINTS, LISTENERS: ROUTES}
 
 
@@ -57,6 +61,11 @@ class _Subscription:
             self.suspects.update(response.resources)
             self.versions |= dict.fromkeys(response.resources, "")
 
+    def list_names(self) -> set[str]:
+        """Return all names that this object keeps."""
+        last = (self.last_response.resources, self.last_response.removed) if self.last_response else ()
+        return self.names.union(self.versions, self.suspects, *last)
+
     def select_changed(self, resources: Mapping[str, Resource]) -> dict[str, Resource]:
         return {
             name: resource
@@ -80,6 +89,7 @@ class Subscriptions:
         for name in (*request.subscribe, *request.unsubscribe):
             subscription.versions.pop(name, None)
         subscription.names = subscription.names.difference(request.unsubscribe).union(request.subscribe)
+        subscription.suspects.difference_update(request.unsubscribe)
         check_name_count(len(subscription.names))
         # Endpoints and routes are always sent again: a cluster or listener may still wait for them since the previous stream.
         if not subscription.has_response and request.initial_versions and request.type not in _NEEDED_TYPE.values():
@@ -90,6 +100,10 @@ class Subscriptions:
             if request.error is not None and request.nonce and subscription.last_response is not None:
                 subscription.record_rejection(subscription.last_response)
             subscription.pending_nonce = ""
+
+    def measure_unknown(self, snapshot: Snapshot) -> int:
+        """Return the bytes of the names that only the proxy has chosen, because the snapshot lacks them."""
+        return sum(measure_names(each.list_names().difference(snapshot.get(kind, ()))) for kind, each in self._by_type.items())
 
     def take_responses(self, snapshot: Snapshot, *, is_complete: bool) -> Iterator[Response]:
         """Yield the responses that are due, and record them as sent. An incomplete snapshot removes no upstream."""
@@ -128,7 +142,9 @@ class Subscriptions:
         listeners = snapshot[LISTENERS] if lacks_secret else self._by_type[LISTENERS].rejected
         # Connections that are open outlive their listener, and use its routes.
         routes = {*self._by_type[ROUTES].rejected, *(name for listener in listeners.values() for name in listener.needs)}
-        routes.update(name for name in self._by_type[ROUTES].names - snapshot[ROUTES].keys() if name.startswith(PUBLIC_LISTENER))
+        tables = self._by_type[ROUTES]
+        unknown = (name for name in tables.names - snapshot[ROUTES].keys() if name.startswith(PUBLIC_LISTENER))
+        routes.update(sorted(name for name in unknown if tables.versions.get(name) != CLOSED_ROUTES.version)[:_MAX_CLOSED_ROUTES])
         result = (
             {**snapshot, ROUTES: {**snapshot[ROUTES], **{name: encode_closed_routes(name) for name in routes}}}
             if routes
