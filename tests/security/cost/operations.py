@@ -53,7 +53,7 @@ _REQUESTS: Final[dict[str, list[Any]]] = {
     "PreparedQuery.Apply": [
         {"Op": "create", "Query": QUERY | {"Name": "", "Session": "{session}"}},
         {"Op": "update", "Query": QUERY | {"ID": "{query}"}},
-        {"Op": "create", "Query": _TEMPLATE},
+        {"Op": "update", "Query": _TEMPLATE | {"ID": "{query}"}},
     ],
     "Txn.Apply": [{"Ops": [op]} for op in ({"KV": {"Verb": "set", "DirEnt": {"Key": "k/3"}}}, *_CATALOG_OPERATIONS)],
 }

@@ -12,6 +12,7 @@ The counts are those of both servers together.
 """
 
 import re
+import sys
 from collections.abc import Iterator
 from typing import Any, Final, Literal
 
@@ -66,7 +67,8 @@ class Search:
         self._stored: dict[str, tuple[Place, int]] = {}
         """Largest size that was written to the log, by the name of the place."""
         self.problems: list[str] = []
-        self._is_accepted = self._try("the valid request", operation.request, OWNER, 0).status == 200
+        # The first request has no budget, because it may load a feature.
+        self._is_accepted = target.measure(target.encode(operation, operation.request, OWNER)[1], sys.maxsize).status == 200
 
     def grow_place(self, place: Place) -> None:
         if place.item is not None:
