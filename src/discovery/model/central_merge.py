@@ -46,12 +46,20 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     ] or None
     proxy = msgspec.convert(merged, Proxy)
     config = _merge_configs(common.get("Config") or {}, _to_config(_select(own, _CONFIG_FIELDS)), service.proxy.config or {})
-    upstreams = [_merge_upstream(upstream, service, proxy.mesh_gateway, entries) for upstream in service.proxy.upstreams or ()]
+    overrides: dict[tuple[str, str], Entry] = {}
+    for each in (own.get("UpstreamConfig") or {}).get("Overrides") or () if service.proxy.upstreams else ():
+        key = (each["Name"], each.get("Peer", ""))
+        overrides[key] = _overlay(overrides.get(key, {}), each)
+    upstreams = [_merge_upstream(each, service, proxy.mesh_gateway, entries, overrides) for each in service.proxy.upstreams or ()]
     return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
 
 
 def _merge_upstream(
-    upstream: Upstream, service: NodeService, gateway: MeshGateway, entries: Mapping[EntryName, Entry]
+    upstream: Upstream,
+    service: NodeService,
+    gateway: MeshGateway,
+    entries: Mapping[EntryName, Entry],
+    overrides: Mapping[tuple[str, str], Entry],
 ) -> Upstream:
     if not _is_service(upstream):
         return upstream
@@ -61,7 +69,7 @@ def _merge_upstream(
         {"Protocol": (entries[_PROXY_DEFAULTS].get("Config") or {}).get("protocol")},
         {"Protocol": entries[_SERVICE_DEFAULTS, upstream.destination_name].get("Protocol")},
         own.get("Defaults") or {},
-        *(each for each in own.get("Overrides") or () if (each["Name"], each.get("Peer", "")) == destination),
+        overrides.get(destination, {}),
     )
     config = _merge_configs(_to_config(_select(central, _UPSTREAM_CONFIG_FIELDS)), upstream.config or {})
     mode = upstream.mesh_gateway.mode or service.proxy.mesh_gateway.mode or central.get("MeshGateway", {}).get("Mode")

@@ -151,14 +151,19 @@ class GroupContext:
     async def propose(self, command: Any, duration: Sample | None = None) -> Any:
         """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
         started = runtime.monotonic()
-        if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
-            command = replace(command, author=author)
-        result = await self.replica.propose(command)
+        result = await self.replica.propose(self.add_author(command))
         if duration is not None:
             duration.observe(runtime.monotonic() - started)
         if isinstance(result, DiscoveryError):
             raise result
         return result
+
+    @staticmethod
+    def add_author(command: Any) -> Any:
+        """Return a command with the author of the current request, if it has that field."""
+        if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
+            return replace(command, author=author)
+        return command
 
     def build_reply(self, reply_type: Callable[..., T], request: QueryOptions, index: int, **fields: Any) -> T:
         """Return `reply_type(**fields)` with the fields of `QueryMeta`. `index` is the state index of the data, or 0."""

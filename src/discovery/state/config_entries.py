@@ -14,22 +14,24 @@ from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
 
+from .chain_check import ChainChecker, find_excess
 from .discovery_chain import (
     CHAIN_KINDS,
+    GLOBAL,
     HTTP_PROTOCOLS,
     PROTOCOL_KINDS,
     ConfigEntry,
-    affected_services,
     compile_chain,
     find_protocol,
-    validate_chain,
+    related_services,
 )
-from .tables import Changes, NamedObject, Table, Topics
+from .tables import Changes, Index, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 SERVICE_DEFAULTS: Final = "service-defaults"
 
 _JWT_PROVIDER: Final = "jwt-provider"
+_MAX_DATACENTER_LENGTH: Final = 256
 _INDEXES: Final = ("CreateIndex", "ModifyIndex")
 _COMMON_FIELDS: Final = {"Kind": str, "Name": str, "CreateIndex": int, "ModifyIndex": int}
 """Fields of all entries, with their types."""
@@ -62,11 +64,23 @@ def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None
     return bool(existing["ModifyIndex"] == request.cas)
 
 
+def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
+    try:
+        return related_services(entry) if key[0] in CHAIN_KINDS else set()
+    except (AttributeError, TypeError):
+        # An index also sees a malformed entry, which `_validate` then refuses.
+        return set()
+
+
 class ConfigEntries:
     """Config entries by kind and folded name."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
-        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes)
+        self._by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
+        self._by_folded_related: Index[str, tuple[str, str], ConfigEntry] = Index(
+            lambda key, entry: {fold(name) for name in _list_related(key, entry) if isinstance(name, str)}
+        )
+        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes, self._by_related, self._by_folded_related)
         self.table.list_objects = name_entry
         self._changes = changes
         self._topics = topics
@@ -114,12 +128,24 @@ class ConfigEntries:
 
     def _validate_chains(self, key: tuple[str, str], datacenter: str) -> None:
         """Refuse a change after which the chain of a service is invalid."""
-        kind, name = key
+        if key[0] in CHAIN_KINDS and key in self.table.rows:
+            related_services(self.table.rows[key])
+        checker = ChainChecker(self.find, datacenter)
+        for service in self.list_validated_chains(*key):
+            checker.validate(service)
+
+    def list_validated_chains(self, kind: str, name: str) -> list[str]:
+        """Return the services whose chains a change of an entry must leave valid. `name` is folded."""
+        rows = self.table.rows
+        if kind == "proxy-defaults":
+            return sorted({entry["Name"] for key, entry in rows.items() if key[0] in CHAIN_KINDS}) if name == GLOBAL else []
         if kind not in CHAIN_KINDS and kind not in PROTOCOL_KINDS:
-            return
-        entries = (entry for (other, _), entry in self.table.rows.items() if other in CHAIN_KINDS)
-        for service in affected_services(kind, name, entries):
-            validate_chain(self._find, service, datacenter)
+            return []
+        return [name, *sorted({rows[key]["Name"] for key in self._by_related[name]} - {name})]
+
+    def list_referrers(self, service: str) -> list[str]:
+        """Return the services whose router, splitter or resolver names `service`, in any letter case."""
+        return sorted({self.table.rows[key]["Name"] for key in self._by_folded_related[fold(service)]})
 
     def _validate_gateway(self, key: tuple[str, str]) -> None:
         """Refuse an ingress gateway whose listener protocol differs from that of a service. Services may change later."""
@@ -128,7 +154,7 @@ class ConfigEntries:
             return
         for listener in gateway.get("Listeners") or ():
             for service in (service["Name"] for service in listener.get("Services") or ()):
-                protocol = find_protocol(self._find, service)
+                protocol = find_protocol(self.find, service)
                 if service != WILDCARD and protocol != listener["Protocol"]:
                     raise InvalidRequest(
                         f'service "{service}" has protocol "{protocol}", which does not match defined listener protocol '
@@ -142,20 +168,21 @@ class ConfigEntries:
         if kind in ("proxy-defaults", _JWT_PROVIDER):
             names = sorted(other for other_kind, other in self.table.rows if other_kind == SERVICE_INTENTIONS)
         for service in names:
-            entry = self._find(SERVICE_INTENTIONS, service) or {}
+            entry = self.find(SERVICE_INTENTIONS, service) or {}
             permissions = [permission for source in entry.get("Sources") or () for permission in source.get("Permissions") or ()]
-            if permissions and (protocol := find_protocol(self._find, service)) not in HTTP_PROTOCOLS:
+            if permissions and (protocol := find_protocol(self.find, service)) not in HTTP_PROTOCOLS:
                 raise InvalidRequest(
                     f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
                 )
             for part in (entry, *permissions):
                 for provider in (part.get("JWT") or {}).get("Providers") or ():
-                    if self._find(_JWT_PROVIDER, provider["Name"]) is None:
+                    if self.find(_JWT_PROVIDER, provider["Name"]) is None:
                         raise InvalidRequest(
                             f'the intentions of "{service}" require the jwt-provider "{provider["Name"]}" to exist'
                         )
 
-    def _find(self, kind: str, name: str) -> ConfigEntry | None:
+    def find(self, kind: str, name: str) -> ConfigEntry | None:
+        """Return an entry as it is stored, with its private key."""
         return self.table.rows.get((kind, fold(name)))
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
@@ -163,12 +190,17 @@ class ConfigEntries:
         return self.views[kind](name) if kind in self.views else self.get_stored(kind, name)
 
     def get_stored(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
-        entry = self._find(kind, name)
+        entry = self.find(kind, name)
         return self._topics.read(entry and hide_private_key(entry), entry_topic(kind, fold(name)))
 
     def chain(self, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> QueryResult[Chain]:
-        """Return the discovery chain of a service for clients in `datacenter`."""
-        return self._topics.read(compile_chain(self._find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
+        """Return the discovery chain of a service for clients in `datacenter`. Raises `InvalidRequest`."""
+        if len(datacenter) > _MAX_DATACENTER_LENGTH:
+            raise InvalidRequest(f"the datacenter has {len(datacenter)} characters, expected at most {_MAX_DATACENTER_LENGTH}")
+        size = ChainChecker(self.find, datacenter).measure(service, overrides.override_protocol.lower())
+        if excess := find_excess(size):
+            raise InvalidRequest(f'discovery chain "{service}" {excess}; delete or shrink its router, splitters or resolvers')
+        return self._topics.read(compile_chain(self.find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
 
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""

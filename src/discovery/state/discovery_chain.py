@@ -4,6 +4,8 @@ A chain starts at the service's router, continues with splitters and ends at res
 service and may have failover targets. The compiler refuses entries that contradict each other. Sources: Consul's documentation of
 service-router, service-splitter, service-resolver and the discovery chain API; the order of the checks and their errors are those
 of Consul 1.8.7.
+
+A compiled chain can be far larger than its entries, so measure it with `chain_check` first.
 """
 
 import struct
@@ -11,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import reduce
 from itertools import islice
 from operator import xor
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -47,9 +49,10 @@ HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
 _DEFAULT_PROTOCOL: Final = "tcp"
 _NAMESPACE: Final = "default"
 _PARTITION: Final = "default"
+SCOPE: Final = f"{_NAMESPACE}.{_PARTITION}"
 _CONNECT_TIMEOUT: Final = Duration.from_seconds(5)
-_MAX_SPLITTERS: Final = 100
-_MAX_SPLITS: Final = 10_000
+MAX_SPLITTERS: Final = 100
+MAX_SPLITS: Final = 10_000
 """Limits far above any real chain. Without them, a few config entries could block all servers with an endless computation."""
 _RESOLVER_SETTINGS: Final = (
     "DefaultSubset",
@@ -72,11 +75,6 @@ def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: Cha
     return _Compiler(find, service, datacenter, overrides, trust_domain).compile()
 
 
-def validate_chain(find: FindEntry, service: str, datacenter: str) -> None:
-    """Refuse an invalid chain."""
-    compile_chain(find, service, datacenter, ChainOverrides(), NO_TRUST_DOMAIN)
-
-
 def related_services(entry: ConfigEntry) -> set[str]:
     """Return the names of the other services that a router, splitter or resolver refers to."""
     redirect = entry.get("Redirect") or {}
@@ -88,13 +86,6 @@ def related_services(entry: ConfigEntry) -> set[str]:
         *(target for failover in (entry.get("Failover") or {}).values() for target in failover.get("Targets") or ()),
     ]
     return {target["Service"] for target in targets if target.get("Service")} - {entry["Name"]}
-
-
-def affected_services(kind: str, name: str, chain_entries: Iterator[ConfigEntry]) -> list[str]:
-    """Return the services whose chains may become invalid when the config entry of `kind` and `name` changes."""
-    if kind == "proxy-defaults":
-        return sorted({entry["Name"] for entry in chain_entries}) if name == GLOBAL else []
-    return [name, *sorted({entry["Name"] for entry in chain_entries if name in related_services(entry)} - {name})]
 
 
 def find_protocol(find: FindEntry, service: str) -> str:
@@ -114,7 +105,9 @@ def _join(*labels: str) -> str:
     return ".".join(filter(None, labels))
 
 
-class _Target(msgspec.Struct, frozen=True):
+class Target(msgspec.Struct, frozen=True):
+    """Instances to which a resolver sends requests."""
+
     service: str
     subset: str
     datacenter: str
@@ -127,13 +120,13 @@ class _Target(msgspec.Struct, frozen=True):
         location = f"external.{self.peer}" if self.peer else self.datacenter
         return f"{_join(self.subset, self.service)}.{self.scope}.{location}"
 
-    def with_changes(self, changes: ConfigEntry) -> "_Target":
+    def with_changes(self, changes: ConfigEntry) -> "Target":
         """Return the target of a redirect or a failover. If the service changes, the old subset is dropped."""
         service = changes.get("Service") or self.service
         if changes.get("Peer"):
-            return _Target(service, "", "", self.scope, changes["Peer"])
+            return Target(service, "", "", self.scope, changes["Peer"])
         subset = changes.get("ServiceSubset") or (self.subset if service == self.service else "")
-        return _Target(service, subset, changes.get("Datacenter") or self.datacenter, self.scope)
+        return Target(service, subset, changes.get("Datacenter") or self.datacenter, self.scope)
 
 
 class _Compiler:
@@ -145,7 +138,6 @@ class _Compiler:
         self._datacenter = datacenter
         self._overrides = overrides
         self._trust_domain = trust_domain
-        self._scope = _join(_NAMESPACE, _PARTITION)
         self._protocol = ""
         self._needs_http = False
         self._effective_overrides = ChainOverrides()
@@ -206,7 +198,7 @@ class _Compiler:
         self._routes.append(
             ChainRoute(definition=_default_route(self._service), next_node=self._add_splitter_or_resolver(self._service))
         )
-        return f"router:{self._service}.{self._scope}"
+        return f"router:{self._service}.{SCOPE}"
 
     def _add_destination(self, route: ServiceRoute) -> str:
         destination = route.destination or RouteDestination()
@@ -215,8 +207,8 @@ class _Compiler:
             return self._add_resolver(self._target(service, destination.service_subset))
         return self._add_splitter_or_resolver(service)
 
-    def _target(self, service: str, subset: str = "") -> _Target:
-        return _Target(service, subset, self._datacenter, self._scope)
+    def _target(self, service: str, subset: str = "") -> Target:
+        return Target(service, subset, self._datacenter, SCOPE)
 
     def _add_splitter_or_resolver(self, service: str) -> str:
         return self._add_splitter(service) or self._add_resolver(self._target(service))
@@ -226,11 +218,11 @@ class _Compiler:
         entry = self._find("service-splitter", service)
         if entry is None:
             return ""
-        node = f"splitter:{service}.{self._scope}"
+        node = f"splitter:{service}.{SCOPE}"
         if node in self._splits:
             return node
-        if len(self._splits) >= _MAX_SPLITTERS:
-            raise InvalidRequest(f'discovery chain "{self._service}" has more than {_MAX_SPLITTERS} splitters')
+        if len(self._splits) >= MAX_SPLITTERS:
+            raise InvalidRequest(f'discovery chain "{self._service}" has more than {MAX_SPLITTERS} splitters')
         self._needs_http = True
         splits = self._splits[node] = []
         for split in entry.get("Splits") or ():
@@ -243,7 +235,7 @@ class _Compiler:
         splitter = self._add_splitter(target) if target != service and not subset else ""
         return splitter or self._add_resolver(self._target(target, subset))
 
-    def _add_resolver(self, target: _Target) -> str:
+    def _add_resolver(self, target: Target) -> str:
         target, entry = self._follow_redirects(target)
         node = f"resolver:{target.id}"
         if node in self._resolvers:
@@ -258,9 +250,9 @@ class _Compiler:
         )
         return node
 
-    def _follow_redirects(self, target: _Target) -> tuple[_Target, ConfigEntry]:
+    def _follow_redirects(self, target: Target) -> tuple[Target, ConfigEntry]:
         """Return the final target and its resolver entry."""
-        seen: list[_Target] = []
+        seen: dict[Target, None] = {}
         while True:
             if target.peer:
                 # The entries of this cluster do not apply to the services of a peer.
@@ -269,36 +261,34 @@ class _Compiler:
             self._require_same_protocol(target.service)
             entry = self._find("service-resolver", target.service) or {}
             if target in seen:
-                path = " -> ".join(step.id for step in [*seen, target])
-                raise InvalidRequest(f"detected circular resolver redirect: [{path}]")
-            seen.append(target)
-            next_target = _next_target(target, entry)
+                refuse_redirect_cycle([*seen, target])
+            seen[target] = None
+            next_target = find_next_target(target, entry)
             if next_target == target:
                 break
             target = next_target
-        if target.subset and target.subset not in (entry.get("Subsets") or {}):
-            raise InvalidRequest(f'service "{target.service}" does not have a subset named "{target.subset}"')
+        require_subset(target, entry)
         self._add_target(target, entry)
         return target, entry
 
-    def _add_failover(self, target: _Target, entry: ConfigEntry) -> ChainFailover | None:
+    def _add_failover(self, target: Target, entry: ConfigEntry) -> ChainFailover | None:
         failovers = entry.get("Failover") or {}
         failover = failovers.get(target.subset) or failovers.get("*")
         if failover is None:
             return None
-        changes = failover.get("Targets") or [{**failover, "Datacenter": name} for name in failover.get("Datacenters") or [""]]
+        changes = list_failover_changes(failover)
         targets = [self._follow_redirects(other)[0].id for other in map(target.with_changes, changes) if other != target]
         policy = failover.get("Policy") or (self._find("proxy-defaults", GLOBAL) or {}).get("FailoverPolicy")
         return ChainFailover(targets=targets, policy=policy) if targets else None
 
     # --- Targets ------------------------------------------------------------------------------------------------------
 
-    def _add_target(self, target: _Target, entry: ConfigEntry) -> None:
+    def _add_target(self, target: Target, entry: ConfigEntry) -> None:
         if target.id in self._targets:
             return
         external_sni = str((self._find("service-defaults", target.service) or {}).get("ExternalSNI") or "")
         if external_sni:
-            _validate_external_service(target.service, entry)
+            validate_external_service(target.service, entry)
         name = "" if target.peer else f"{replace(target, scope=_NAMESPACE).id}.internal.{self._trust_domain}"
         self._targets[target.id] = ChainTarget(
             id=target.id,
@@ -316,7 +306,7 @@ class _Compiler:
             name=name,
         )
 
-    def _mesh_gateway(self, target: _Target, *, external: bool) -> MeshGateway:
+    def _mesh_gateway(self, target: Target, *, external: bool) -> MeshGateway:
         """Return the gateway mode. External services have none."""
         if external:
             return MeshGateway()
@@ -345,10 +335,7 @@ class _Compiler:
         protocol = find_protocol(self._find, service)
         self._protocol = self._protocol or protocol
         if protocol != self._protocol:
-            raise InvalidRequest(
-                f'discovery chain "{self._service}" uses inconsistent protocols; service "{service}" has "{protocol}" '
-                f'which is not "{self._protocol}"'
-            )
+            refuse_protocol(self._service, service, protocol, self._protocol)
 
     def _override_protocol(self) -> None:
         """Apply the protocol override, and refuse routers and splitters if the protocol is not HTTP."""
@@ -357,18 +344,13 @@ class _Compiler:
             self._effective_overrides = replace(self._effective_overrides, override_protocol=override)
             self._protocol = override
         if self._needs_http and self._protocol not in HTTP_PROTOCOLS:
-            raise InvalidRequest(
-                f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit '
-                "advanced routing or splitting behavior"
-            )
+            refuse_routing(self._service, self._protocol)
 
     # --- Result -------------------------------------------------------------------------------------------------------
 
     def _refuse_cycle(self, node: str, path: Sequence[str], acyclic: set[str]) -> None:
         """Refuse a cycle of splitters. `path` has the nodes that lead to `node`; `acyclic` nodes need no second visit."""
-        if node in path:
-            cycle = " -> ".join([*path[path.index(node) :], node])
-            raise InvalidRequest(f"detected circular reference: [{cycle}]")
+        refuse_cycle(node, path)
         if node not in acyclic:
             for split in self._splits.get(node, ()):
                 self._refuse_cycle(split.next_node, [*path, node], acyclic)
@@ -377,9 +359,9 @@ class _Compiler:
     def _flatten(self) -> None:
         """Replace splits that lead to further splitters by the splits of these, with proportional weights."""
         for node in self._splits:
-            self._splits[node] = list(islice(self._leaves(node, 100), _MAX_SPLITS + 1))
-            if len(self._splits[node]) > _MAX_SPLITS:
-                raise InvalidRequest(f'discovery chain "{self._service}" splits into more than {_MAX_SPLITS} parts')
+            self._splits[node] = list(islice(self._leaves(node, 100), MAX_SPLITS + 1))
+            if len(self._splits[node]) > MAX_SPLITS:
+                raise InvalidRequest(f'discovery chain "{self._service}" splits into more than {MAX_SPLITS} parts')
 
     def _leaves(self, node: str, share: float) -> Iterator[ChainSplit]:
         for split in self._splits[node]:
@@ -431,13 +413,44 @@ def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any] | None:
     return merged or None
 
 
-def _validate_external_service(service: str, entry: ConfigEntry) -> None:
+def list_failover_changes(failover: ConfigEntry) -> list[ConfigEntry]:
+    """Return the argument of `Target.with_changes` for each target of a failover."""
+    return failover.get("Targets") or [{**failover, "Datacenter": name} for name in failover.get("Datacenters") or [""]]
+
+
+def refuse_protocol(chain: str, service: str, protocol: str, expected: str) -> NoReturn:
+    raise InvalidRequest(
+        f'discovery chain "{chain}" uses inconsistent protocols; service "{service}" has "{protocol}" which is not "{expected}"'
+    )
+
+
+def refuse_routing(chain: str, protocol: str) -> NoReturn:
+    raise InvalidRequest(
+        f'discovery chain "{chain}" uses a protocol "{protocol}" that does not permit advanced routing or splitting behavior'
+    )
+
+
+def refuse_redirect_cycle(path: Sequence[Target]) -> NoReturn:
+    raise InvalidRequest(f"detected circular resolver redirect: [{' -> '.join(step.id for step in path)}]")
+
+
+def refuse_cycle(node: str, path: Sequence[str]) -> None:
+    if node in path:
+        raise InvalidRequest(f"detected circular reference: [{' -> '.join([*path[path.index(node) :], node])}]")
+
+
+def require_subset(target: Target, entry: ConfigEntry) -> None:
+    if target.subset and target.subset not in (entry.get("Subsets") or {}):
+        raise InvalidRequest(f'service "{target.service}" does not have a subset named "{target.subset}"')
+
+
+def validate_external_service(service: str, entry: ConfigEntry) -> None:
     for setting, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
         if entry.get(setting):
             raise InvalidRequest(f'service "{service}" has an external SNI set; cannot define {what} for external services')
 
 
-def _next_target(target: _Target, resolver: ConfigEntry) -> _Target:
+def find_next_target(target: Target, resolver: ConfigEntry) -> Target:
     """Return the target to which `resolver` redirects `target`, or `target` itself if there is no redirect."""
     redirect = resolver.get("Redirect")
     if redirect:

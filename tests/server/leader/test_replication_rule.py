@@ -34,8 +34,8 @@ from discovery.server.endpoints.acl_base import summarize
 from discovery.server.leader import acl_replication
 from discovery.server.leader.copying import Replication
 from discovery.state.acl import with_hash
+from discovery.state.chain_check import ChainChecker
 from discovery.state.config_entries import without_indexes
-from discovery.state.discovery_chain import validate_chain
 from discovery.state.store import StateStore
 from discovery.tasks import Pacing
 from discovery.telemetry import Metrics
@@ -359,7 +359,7 @@ def copy_mesh(primary: StateStore, log: Log) -> None:
 
 def validate_chains(store: StateStore) -> None:
     for name in SERVICES:
-        validate_chain(lambda *key: store.config_entries.get(*key).value, name, "dc1")
+        ChainChecker(store.config_entries.find, "dc1").validate(name)
 
 
 def create_secondary(history: Sequence[c.Command]) -> Log:

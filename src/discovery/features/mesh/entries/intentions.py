@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.state.entry_limits import SOURCES
 from discovery.model.naming import always
 
 from .base import (
@@ -22,8 +23,6 @@ from .base import (
 from .jwt_provider import JWTRequirement
 
 _ACTIONS: Final = ("allow", "deny")
-_MAX_SOURCES: Final = 5000
-"""Limit for one entry. All servers apply it in one step, which must be much shorter than the election timeout."""
 
 
 class PermissionHeader(Part, frozen=True, kw_only=True):
@@ -100,8 +99,8 @@ class ServiceIntentions(NewerEntry, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require(self.sources, "At least one source is required")
-        count = len(self.sources or ())
-        require(count <= _MAX_SOURCES, f'Sources has {count} items, expected at most {_MAX_SOURCES}. Use the source "*".')
+        count, limit = len(self.sources or ()), SOURCES.maximum
+        require(count <= limit, f'Sources has {count} items, expected at most {limit}. Use the source "*".')
         seen = set()
         for number, source in enumerate(self.sources or ()):
             location, key = f"Sources[{number}]", (source.name.lower(), source.peer, source.sameness_group)

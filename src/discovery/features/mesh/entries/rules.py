@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.mesh.envoy.api_gateway import convert_route
+from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
@@ -54,6 +55,7 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
     try:
         check_entry(kind, normalized)
         if kind == "http-route":
+            require_limits(kind, entry.name, measure_entry(normalized))
             check_entry("service-router", {"Routes": list(convert_route(normalized))})
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
@@ -142,8 +144,9 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
     require(known, f'DefaultSubset "{entry.default_subset}" is not a valid subset')
     if entry.redirect is not None:
         _validate_redirect(entry, entry.redirect)
+    names = {"", *subsets}
     for subset, failover in sorted((entry.failover or {}).items()):
-        _validate_failover(entry, subset, failover)
+        _validate_failover(entry, subset, failover, names)
     for field, timeout in (("ConnectTimeout", entry.connect_timeout), ("RequestTimeout", entry.request_timeout)):
         require(timeout is None or timeout >= 0, f"Bad {field} '{timeout}', must be >= 0")
     return entry
@@ -171,10 +174,9 @@ def _validate_redirect(entry: ServiceResolver, redirect: ResolverRedirect) -> No
         require(known, problem)
 
 
-def _validate_failover(entry: ServiceResolver, subset: str, failover: ResolverFailover) -> None:
+def _validate_failover(entry: ServiceResolver, subset: str, failover: ResolverFailover, known: set[str]) -> None:
     location = f'Bad Failover["{subset}"]'
-    known = ("", *(entry.subsets or {}))
-    require(subset in (WILDCARD, *known), f"{location}: not a valid subset")
+    require(subset == WILDCARD or subset in known, f"{location}: not a valid subset")
     problem = f"{location} one of Service, ServiceSubset, Namespace, or Datacenters is required"
     require(failover != ResolverFailover(), problem)
     if failover.service in ("", entry.name):

@@ -4,16 +4,21 @@ import asyncio
 from collections.abc import Sequence
 
 from discovery.features.mesh.schema import ConfigEntryChange
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields
+
+from .entry_writer import EntryWriter
 
 
 class EntryBootstrap:
     """Creates the entries that do not exist, after an election and after a reload. `requests` have been validated."""
 
-    def __init__(self, server: ServerContext, requests: Sequence[ConfigEntryRequest], *, is_primary: bool) -> None:
+    def __init__(
+        self, server: ServerContext, writer: EntryWriter, requests: Sequence[ConfigEntryRequest], *, is_primary: bool
+    ) -> None:
+        self._writer = writer
         self._requests = requests
         self._is_primary = is_primary
         self._replica = server.replica
@@ -52,5 +57,8 @@ class EntryBootstrap:
         await self._replica.finish_entry()
         if self._store.config_entries.get(request.kind, request.name).value is not None:
             return None
-        result = await self._replica.propose(ConfigEntryChange(request))
-        return result if isinstance(result, DiscoveryError) else None
+        try:
+            await self._writer.write(ConfigEntryChange(request))
+        except RequestFailed as error:
+            return error
+        return None

@@ -6,6 +6,7 @@ does, it deletes the entries of the connected services and writes them again, wi
 """
 
 import random
+from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest, MeshConfiguration
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.entry_limits import check_change
 from discovery.features.mesh.state.intentions import fits_in_entry, pair_key
 from discovery.model.commands import Command, encode_block
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
@@ -23,7 +25,7 @@ from discovery.model.identifiers import fold
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY
 from discovery.state.config_entries import without_indexes
-from discovery.state.discovery_chain import CHAIN_KINDS, GLOBAL, HTTP_PROTOCOLS, ConfigEntry, related_services
+from discovery.state.discovery_chain import CHAIN_KINDS, GLOBAL, HTTP_PROTOCOLS, PROTOCOL_KINDS, ConfigEntry, related_services
 from discovery.state.store import StateStore
 
 LOCAL_KIND: Final = "exported-services"
@@ -127,7 +129,7 @@ class _Trial:
             operation, name = ("upsert", content.entry["Name"]) if content.entry else ("delete", key[1])
             entry = dict(content.entry) or None
             request = ConfigEntryRequest(datacenter=self._datacenter, op=operation, kind=key[0], name=name, entry=entry)
-            is_accepted = self._execute(ConfigEntryChange(request), group)
+            is_accepted = self._fits_limits(request) and self._execute(ConfigEntryChange(request), group)
         if is_accepted and key[0] == SERVICE_INTENTIONS:
             for command in self._change_intentions(key, content.intentions):
                 is_accepted &= self._execute(command, group)
@@ -144,6 +146,19 @@ class _Trial:
         written = [row for row in wanted.values() if present.get(row.id) != row]
         changes = [*(("delete", row) for row in deleted), *(("create", row) for row in written)]
         return [IntentionChange(IntentionRequest(op=operation, intention=row)) for operation, row in changes]
+
+    def _fits_limits(self, request: ConfigEntryRequest) -> bool:
+        """Return whether the chains stay within their limits, which a primary datacenter of another release does not have.
+
+        Other kinds are always copied, because their former content may allow what the new one denies.
+        """
+        try:
+            if request.kind in (*CHAIN_KINDS, *PROTOCOL_KINDS):
+                deque(check_change(self._store.config_entries, request), maxlen=0)
+        except DiscoveryError as error:
+            self._error = error.text
+            return False
+        return True
 
     def _execute(self, command: Command, group: list[Command]) -> bool:
         (result,) = self._store.apply([command])

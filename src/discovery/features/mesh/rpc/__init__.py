@@ -8,13 +8,14 @@ from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renew
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
+from discovery.features.mesh.leader.entry_writer import EntryWriter, report_oversized
 from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
-from discovery.tasks import runtime
+from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics
 
 from . import entries, proxies, topology, virtual_ips
@@ -36,11 +37,13 @@ def install(server: ServerContext) -> CertificateAuthority | None:
         server.add_leader_task(authority.renew_vault_token)
         _report_expiry(server.metrics, server.store)
     ConnectCaEndpoints(server, authority)
-    entries.install(server, primary)
+    writer = EntryWriter(server)
+    server.tasks.spawn(keep_running(report_oversized, server))
+    entries.install(server, writer, primary)
     proxies.install(server)
     topology.install(server)
     virtual_ips.install(server)
-    bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
+    bootstrap = EntryBootstrap(server, writer, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)
     server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
     return authority

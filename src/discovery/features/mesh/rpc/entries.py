@@ -13,6 +13,7 @@ from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
+from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
@@ -46,15 +47,15 @@ _Normalize = Callable[[str, str, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
 
 
-def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
+def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacenter | None) -> None:
     """Add the methods. `primary` is None in the primary datacenter."""
     replicator = None if primary is None else EntryReplicator(server, primary)
     if replicator is not None:
         server.add_leader_task(replicator.run)
 
-    def add_write(method: Method[Any, Any], write: Callable[[ServerContext, Any], Awaitable[Any]], *, rule: Rule) -> None:
+    def add_write(method: Method[Any, Any], write: Callable[..., Awaitable[Any]], *, rule: Rule) -> None:
         async def handle(request: Any) -> Any:
-            write_here = partial(write, server, request)
+            write_here = partial(write, server, writer, request)
             return await (write_here() if replicator is None else replicator.write(method, request, write_here))
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
@@ -107,30 +108,30 @@ def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
 # --- Writes ---
 
 
-async def _write_entry(server: ServerContext, request: r.ConfigEntryRequest) -> Any:
+async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> Any:
     command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
     entry = command.request.entry
     if request.kind in ("control-plane-request-limit", "rate-limit") and entry and entry.get("Mode") != "disabled":
         values = fields(kind=request.kind, name=command.request.name[:200])
         _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
-    return await _propose(server, command)
+    return await _propose(server, writer, command)
 
 
-async def _propose(server: ServerContext, command: schema.ConfigEntryChange | schema.IntentionChange) -> Any:
-    result = await server.propose(command)
+async def _propose(server: ServerContext, writer: EntryWriter, command: Change) -> Any:
+    result = await writer.write(command)
     await server.assign_virtual_ips()
     return result
 
 
-async def _try_entry(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryLocation:
+async def _try_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> schema.ConfigEntryLocation:
     """Raise the error that the write would have, and change nothing."""
     command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
-    await server.replica.finish_entry()
+    await writer.check(command)
     server.store.try_change(partial(server.store.feature(MeshState).handlers()[schema.ConfigEntryChange], command))
     return schema.ConfigEntryLocation(kind=request.kind, name=command.request.name, datacenter=server.options.datacenter)
 
 
-async def _write_intention(server: ServerContext, request: schema.IntentionRequest) -> Any:
+async def _write_intention(server: ServerContext, writer: EntryWriter, request: schema.IntentionRequest) -> Any:
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     _require_same_source(server.store, request)
@@ -139,7 +140,7 @@ async def _write_intention(server: ServerContext, request: schema.IntentionReque
         await server.dispatcher.wait_until_readable()
         await server.replica.finish_entry()
         server.store.feature(MeshState).intentions.require_existing(request.intention.id, "delete")
-    return await _propose(server, await asyncio.to_thread(_validate_intention, normalize, request))
+    return await _propose(server, writer, await asyncio.to_thread(_validate_intention, normalize, request))
 
 
 async def _load_normalize() -> _Normalize:

@@ -7,6 +7,7 @@ import msgspec
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
 from discovery.model import requests as r
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.gateway_services import (
@@ -104,6 +105,8 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
         request, lambda: server.store.catalog_reads.gateway_entry(request.service_name)
     )
     entry, pauses, names, services = dict(result.value or {}), Pauses(), [], []
+    if entry:
+        require_limits(entry["Kind"], entry["Name"], measure_entry(entry))
     for name in _list_known_names(server.store) if entry and has_wildcard(entry) else ():
         await pause()
         if server.store.catalog_reads.matches_wildcard(entry["Kind"], fold(name)):

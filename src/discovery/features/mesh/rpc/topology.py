@@ -17,7 +17,7 @@ from discovery.features.mesh.state.intentions import DestinationRules
 from discovery.model import methods
 from discovery.model.config_entries import WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
@@ -27,8 +27,8 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
 from discovery.state.central_settings import CentralSettings
 from discovery.state.config_entries import list_linked_services
-from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN, related_services
-from discovery.tasks import Pauses, in_batches
+from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN
+from discovery.tasks import Pauses
 
 MAX_NEIGHBOURS: Final = 500
 """Limit for each side of a reply."""
@@ -111,7 +111,12 @@ class _TopologyReader:
             await self._pause()
             for name in self._list_routed(gateway):
                 routed.setdefault(fold(name), []).append(self._entries.table.rows[_API_GATEWAY, gateway]["Name"])
+        exposing: dict[str, set[str]] = {}
+        for (kind, gateway), row in self._entries.table.rows.items():
+            for name in list_linked_services(row) if kind == INGRESS else ():
+                exposing.setdefault(fold(name), set()).add(gateway)
         for upstream in await self._list_names_leading_here():
+            await self._pause()
             for key in tuple(self._catalog.services.by_upstream[fold(upstream)]):
                 await self._pause()
                 proxy = self._find_instance(key)
@@ -120,7 +125,7 @@ class _TopologyReader:
                 if any(fold(each.destination_name) == fold(upstream) and self._leads_here(each) for each in _upstreams(proxy)):
                     found[_Target(name)] = self._use(_Target(name), upstream, self._name)
             gateways = dict.fromkeys(routed.get(fold(upstream), ()), _API_GATEWAY)
-            for gateway in {*self._entries.gateways_of(INGRESS, fold(upstream)), *self._entries.gateways_of(INGRESS, WILDCARD)}:
+            for gateway in {*exposing.get(fold(upstream), ()), *exposing.get(WILDCARD, ())}:
                 if (entry := self._find_entry(INGRESS, gateway)) and self._exposes(entry, upstream):
                     gateways[entry["Name"]] = INGRESS
             for gateway, kind in gateways.items() if gateways and self._leads_here(Upstream(destination_name=upstream)) else ():
@@ -143,14 +148,12 @@ class _TopologyReader:
 
     async def _list_names_leading_here(self) -> list[str]:
         """Return the name of the service, and those whose routers, splitters and resolvers may send requests to it."""
-        referrers: dict[str, list[str]] = {}
-        async for batch in in_batches(list(self._entries.table.rows.values())):
-            for entry in batch:
-                for name in related_services(entry) if entry["Kind"] in CHAIN_KINDS else ():
-                    referrers.setdefault(fold(name), []).append(entry["Name"])
-        names = [self._name]
+        names, expanded = [self._name], set()
         for name in names:
-            names.extend(referrers.pop(fold(name), ()))
+            if fold(name) not in expanded:
+                expanded.add(fold(name))
+                await self._pause()
+                names += self._entries.list_referrers(name)
         return [name for name in dict.fromkeys(names) if self._may_read(SERVICE, name)]
 
     def _leads_here(self, upstream: Upstream) -> bool:
@@ -160,7 +163,8 @@ class _TopologyReader:
         """Return whether an ingress gateway has a listener for a service. A wildcard covers only its own protocol."""
         services = list_gateway_services(gateway, {name} - {CONSUL_SERVICE})
         listed = (each for each in services if fold(each.service.name) == fold(name))
-        return any(not each.from_wildcard or each.protocol == self._compile(name, "").protocol for each in listed)
+        chain = self._compile(name, "")
+        return any(not each.from_wildcard or (chain is not None and each.protocol == chain.protocol) for each in listed)
 
     # --- Upstreams ----------------------------------------------------------------------------------------------------
 
@@ -174,9 +178,11 @@ class _TopologyReader:
         for upstream in declared.values():
             await self._pause()
             name = upstream.destination_name
-            for target in self._resolve(upstream) if name == WILDCARD or self._may_read(SERVICE, name) else ():
+            targets = self._resolve(upstream) if name == WILDCARD or self._may_read(SERVICE, name) else []
+            modes = self._find_modes(upstream) if any(each.datacenter and not each.is_query for each in targets) else {}
+            for target in targets:
                 if target not in found or target.name == name:
-                    found[target] = replace(self._use(target, name, target.name), mesh_gateway=self._find_mode(upstream, target))
+                    found[target] = replace(self._use(target, name, target.name), mesh_gateway=modes.get(target, ""))
         for intention in self._intentions.list_from(self._name):
             await self._pause()
             if self._sees(intention, self._name, name := intention.destination_name):
@@ -195,15 +201,14 @@ class _TopologyReader:
                 yield from (Upstream(destination_name=name) for name in list_linked_services(entry))
         yield from (Upstream(destination_name=name) for name in self._list_routed(self._name))
 
-    def _find_mode(self, upstream: Upstream, target: _Target) -> str:
-        """Return local or remote if the connection to a target passes mesh gateways, and else an empty text."""
-        if not target.datacenter or target.peer or target.is_query:
-            return ""
-        targets = self._compile(upstream.destination_name, upstream.datacenter, upstream.mesh_gateway).targets.values()
-        modes = (
-            each.mesh_gateway.mode for each in targets if (each.service, each.datacenter) == (target.name, target.datacenter)
-        )
-        return next((mode for mode in modes if mode in ("local", "remote")), "")
+    def _find_modes(self, upstream: Upstream) -> dict[_Target, str]:
+        """Return local or remote for each target of an upstream whose connections pass mesh gateways."""
+        chain = self._compile(upstream.destination_name, upstream.datacenter, upstream.mesh_gateway)
+        return {
+            _Target(each.service, each.datacenter): each.mesh_gateway.mode
+            for each in (chain.targets.values() if chain else ())
+            if each.datacenter and each.mesh_gateway.mode in ("local", "remote")
+        }
 
     async def _add_mesh_gateways(self, upstreams: list[Neighbour]) -> list[Neighbour]:
         """Add the numbers of healthy mesh gateways. In the mode local, a connection passes those of both datacenters."""
@@ -292,13 +297,17 @@ class _TopologyReader:
         targets = [target]
         if any((kind, fold(target.name)) in self._entries.table.rows for kind in CHAIN_KINDS):
             chain = self._compile(target.name, target.datacenter)
-            targets = [_Target(each.service, each.datacenter, each.peer) for each in chain.targets.values()]
+            targets = [_Target(each.service, each.datacenter, each.peer) for each in chain.targets.values()] if chain else targets
         local = self._server.options.datacenter
         return [each._replace(datacenter="") if each.datacenter == local else each for each in targets]
 
-    def _compile(self, name: str, datacenter: str, mode: MeshGateway = _NO_MODE) -> Chain:
+    def _compile(self, name: str, datacenter: str, mode: MeshGateway = _NO_MODE) -> Chain | None:
+        """Return None if the chain is invalid or above a limit, which must not hide the other neighbours."""
         overrides = ChainOverrides(override_mesh_gateway=mode)
-        return self._entries.chain(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
+        try:
+            return self._entries.chain(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
+        except InvalidRequest:
+            return None
 
     def _list_routed(self, gateway: str) -> list[str]:
         """Return the services of the routes that are bound to an API gateway. Routes need `mesh:read`."""

@@ -10,18 +10,20 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.redaction import HIDDEN
+from discovery.state.chain_check import find_excess
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
 from discovery.state.discovery_chain import HTTP_PROTOCOLS, ConfigEntry, find_protocol
 from discovery.state.tables import Topics
 
-GATEWAY: Final = "api-gateway"
+from .entry_limits import GATEWAY, ROUTE_KINDS, measure_gateway
+
 BOUND_GATEWAY: Final = "bound-api-gateway"
 _HTTP_ROUTE: Final = "http-route"
-_ROUTE_KINDS: Final = (_HTTP_ROUTE, "tcp-route")
-COMPUTED_KINDS: Final = (GATEWAY, BOUND_GATEWAY, *_ROUTE_KINDS)
+COMPUTED_KINDS: Final = (GATEWAY, BOUND_GATEWAY, *ROUTE_KINDS)
 _ANY_HOST: Final = "*"
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9_.-]{1,253}")
 
@@ -101,11 +103,15 @@ class ApiGateways:
         gateway = self._find(GATEWAY, name)
         if gateway is None:
             return self._topics.read([], CONFIG_ENTRIES)
+        if excess := self._find_excess(gateway):
+            raise InvalidRequest(excess)
         # The owner of any service of a route can unbind it. The requests that it refuses must not reach another route then.
         refusing: list[ConfigEntry] = [
             {**route, "Rules": rules}
             for route in self._list(_HTTP_ROUTE)
-            if (rules := list(filter(find_unsupported, route.get("Rules") or ()))) and self._find_refusal(route)[0]
+            if _list_parents(route, gateway)
+            and (rules := list(filter(find_unsupported, route.get("Rules") or ())))
+            and self._find_refusal(route)[0]
         ]
         listeners = [
             {
@@ -130,9 +136,16 @@ class ApiGateways:
 
     # --- Binding ------------------------------------------------------------------------------------------------------
 
+    def _find_excess(self, gateway: ConfigEntry) -> str:
+        excess = find_excess(measure_gateway(gateway, self._list(*ROUTE_KINDS)))
+        return excess and f'{GATEWAY} "{gateway["Name"]}" {excess}; delete or shrink it or its routes'
+
     def _bind(self, gateway: ConfigEntry) -> list[_Binding]:
+        """Return no listeners for a gateway above a limit."""
+        if self._find_excess(gateway):
+            return []
         routes = [
-            route for route in self._list(*_ROUTE_KINDS) if _list_parents(route, gateway) and not self._find_refusal(route)[0]
+            route for route in self._list(*ROUTE_KINDS) if _list_parents(route, gateway) and not self._find_refusal(route)[0]
         ]
         return [
             self._bind_listener(gateway, each, _select_fitting(routes, gateway, each)) for each in gateway.get("Listeners") or ()
@@ -172,11 +185,16 @@ class ApiGateways:
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
+    def _describe(self, gateway: ConfigEntry) -> list[dict[str, Any]]:
+        if excess := self._find_excess(gateway):
+            return [_build_condition("Accepted", "LimitExceeded", excess, "")]
+        return list(_describe_gateway(gateway, self._bind(gateway)))
+
     def _show(self, kind: str, entries: list[ConfigEntry]) -> list[ConfigEntry]:
         if kind == BOUND_GATEWAY:
             return [_to_bound_gateway(entry, self._bind(entry)) for entry in entries]
         if kind == GATEWAY:
-            return [{**entry, "Status": {"Conditions": list(_describe_gateway(entry, self._bind(entry)))}} for entry in entries]
+            return [{**entry, "Status": {"Conditions": self._describe(entry)}} for entry in entries]
         bind = cache(lambda name: self._bind(gateway) if (gateway := self._find(GATEWAY, name)) else None)
         shown: list[ConfigEntry] = []
         for route in entries:
@@ -245,6 +263,8 @@ def _explain_binding(
     """Return reason and message if a route is not bound to a parent, or else empty texts."""
     if bindings is None:
         return "GatewayNotFound", "gateway was not found"
+    if not bindings:
+        return "FailedToBind", "the gateway is not accepted"
     if not is_accepted:
         return "FailedToBind", "the route is not accepted"
     named = [each for each in bindings if parent.get("SectionName") in (None, "", each.listener["Name"])]
@@ -293,14 +313,14 @@ def _refer_to(entry: ConfigEntry, section: str = "") -> dict[str, str]:
 
 
 def _to_bound_gateway(gateway: ConfigEntry, bindings: list[_Binding]) -> ConfigEntry:
-    listeners, services = [], dict[str, list[dict[str, str]]]()
+    listeners, services = [], dict[str, dict[tuple[str, str], dict[str, str]]]()
     for each in bindings:
         routes = [] if each.conflict else each.routes
         certificates = list(map(_refer_to, each.certificates))
         listeners.append({"Name": each.listener["Name"], "Routes": list(map(_refer_to, routes)), "Certificates": certificates})
         for route in routes:
             for service in list_route_services(route):
-                if _refer_to(route) not in (references := services.setdefault(service["Name"], [])):
-                    references.append(_refer_to(route))
+                services.setdefault(service["Name"], {})[route["Kind"], route["Name"]] = _refer_to(route)
+    references = {name: list(routes.values()) for name, routes in services.items()}
     common = {field: gateway[field] for field in ("Name", "Meta", "CreateIndex", "ModifyIndex") if field in gateway}
-    return {"Kind": BOUND_GATEWAY, **common, "Listeners": listeners, "Services": services}
+    return {"Kind": BOUND_GATEWAY, **common, "Listeners": listeners, "Services": references}

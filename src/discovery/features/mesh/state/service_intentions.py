@@ -65,11 +65,9 @@ class ServiceIntentions:
             return False
         entry = {**(request.entry or {}), "Name": request.name}
         try:
-            intentions = [] if request.op in _DELETIONS else read_sources(entry)
+            intentions = [] if request.op in _DELETIONS else _read_valid_sources(entry)
         except ValueError as error:
             raise InvalidRequest(f"malformed configuration entry: {error}") from None
-        for intention in intentions:
-            validate_intention(intention)
         for row in self._intentions.with_id(request.name):
             self._intentions.remove(row)
         self._store(entry, intentions)
@@ -106,6 +104,17 @@ class ServiceIntentions:
         if self._entries.get_stored(SERVICE_INTENTIONS, name).value is not before:
             self._topics.touch(INTENTIONS)
             self._intentions.touch_entry(name)
+
+
+def _read_valid_sources(entry: ConfigEntry) -> list[Intention]:
+    """Return the intentions of an entry. Each gets a copy of its `Meta`, so validate that with the first one."""
+    sources = entry.get("Sources")
+    for intention in read_sources({**entry, "Sources": sources[:1]}) if isinstance(sources, list) else ():
+        validate_intention(intention)
+    intentions = read_sources(entry)
+    for intention in intentions:
+        validate_intention(replace(intention, meta=None))
+    return intentions
 
 
 def _validate_source(intention: Intention, entry: ConfigEntry) -> None:

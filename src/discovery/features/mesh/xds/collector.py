@@ -36,12 +36,14 @@ from discovery.features.mesh.envoy.support import find_ignored_settings, find_ov
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
+from discovery.features.mesh.state.entry_limits import measure_entry, measure_sources
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD, ResolverSubset
 from discovery.model.discovery_chain import ChainTarget
 from discovery.model.errors import lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
+from discovery.state.chain_check import find_excess
 from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_services
 from discovery.tasks import Pauses
 
@@ -144,6 +146,13 @@ class Collector:
     def _to_inbound(self, config: Json | None, intentions: Intentions, *, allows_by_default: bool) -> Inbound:
         if intentions.requires_jwt or any(item.get("JWT") for match in intentions.matches for item in match.permissions or ()):
             self.problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
+        size = measure_sources([match.permissions for match in intentions.matches if match.permissions], {})
+        if excess := find_excess(size):
+            self.problems.append(f"sources with Permissions are refused: the entry of the intentions {excess}")
+            denials = [
+                replace(each, action="deny", permissions=None) if each.permissions else each for each in intentions.matches
+            ]
+            intentions = replace(intentions, matches=denials)
         return Inbound(config, intentions, allows_by_default)
 
     # --- Sidecars -----------------------------------------------------------------------------------------------------
@@ -309,6 +318,9 @@ class Collector:
             entry = {} if query.is_refused else query.value
         if entry is None:
             return None
+        if is_ingress and entry and (excess := find_excess(measure_entry(entry))):
+            self.problems.append(f"all ports are closed: its entry {excess}")
+            entry = {}
         common = self._collect_common(
             ingress.list_certificate_names(entry, self._caller.datacenter, dns_domain) if is_ingress else ()
         )

@@ -1,0 +1,104 @@
+"""Writes of entries and intentions within their limits, and warnings about stored ones above them.
+
+Two entries can be harmless alone and too large together. So the leader checks a change only when all earlier ones are applied,
+and proposes it in the same term.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any, Final
+
+from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange
+from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.entry_limits import check_change, find_oversized, measure_sources, require_limits
+from discovery.features.mesh.state.intentions import pair_key, with_defaults
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.server.context import ServerContext
+from discovery.state.config_entries import CONFIG_ENTRIES
+from discovery.state.store import StateStore
+from discovery.tasks import Pauses
+from discovery.telemetry import fields
+
+_SCAN_PAUSE_SECONDS: Final = 5.0
+_SCANNED_PER_SECOND: Final = 100
+
+Change = ConfigEntryChange | IntentionChange
+
+
+class EntryWriter:
+    """Writer of the changes that clients and the configuration request."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._entry_lock = asyncio.Lock()
+        self._intention_lock = asyncio.Lock()
+        """Separate, so that a denial does not wait for the checks of chains."""
+
+    async def write(self, command: Change) -> Any:
+        """Return the result of a normalized change. Raises `InvalidRequest` if it exceeds a limit, and the errors of a write."""
+        if isinstance(command, IntentionChange) and command.request.op != "upsert":
+            return await self._server.propose(command)
+        is_intention = isinstance(command, IntentionChange) or command.request.kind == SERVICE_INTENTIONS
+        lock = self._intention_lock if is_intention else self._entry_lock
+        await lock.acquire()
+        try:
+            await self.check(command)
+            result = self._server.replica.propose(self._server.add_author(command))
+        except BaseException:
+            lock.release()
+            raise
+        # The command stays in the log if its request ends, and the next check must still wait for it.
+        result.add_done_callback(lambda _: lock.release())
+        if isinstance(value := await asyncio.shield(result), DiscoveryError):
+            raise value
+        return value
+
+    async def check(self, command: Change) -> None:
+        """Refuse a change that exceeds a limit. Raises `NoLeader` if another leader may have changed the entries meanwhile."""
+        replica, store, pauses = self._server.replica, self._server.store, Pauses()
+        await replica.finish_entry()
+        term, entries = replica.term, store.config_entries
+        if not replica.leader_ready:
+            raise NoLeader
+        for _ in _check(store, command):
+            await pauses.pause_if_due()
+            await replica.finish_entry()
+            if replica.term != term or store.config_entries is not entries:
+                raise NoLeader
+
+
+def _check(store: StateStore, command: Change) -> Iterator[None]:
+    if isinstance(command, ConfigEntryChange):
+        yield from check_change(store.config_entries, command.request)
+    elif (intention := command.request.intention) is not None:
+        name = intention.destination_name
+        sources = {pair_key(each): each.permissions for each in store.feature(MeshState).intentions.list_to(name)}
+        changed = {**sources, pair_key(with_defaults(intention)): intention.permissions}
+        entry = store.config_entries.find(SERVICE_INTENTIONS, name) or {"Name": name}
+        after, before = (measure_sources([*each.values()], entry) for each in (changed, sources))
+        require_limits(SERVICE_INTENTIONS, name, after, before)
+
+
+async def report_oversized(server: ServerContext) -> None:
+    """Log each stored object above a limit once, until cancelled. It may come from the log, a snapshot or another datacenter."""
+    reported: set[tuple[str, str]] = set()
+    while True:
+        await server.replica.finish_entry()
+        watch, changed = server.store.watches.watch((CONFIG_ENTRIES,)), asyncio.Event()
+        rows, pauses, found = dict(server.store.config_entries.table.rows), Pauses(), set()
+        try:
+            watch.on_fire(changed.set)
+            for kind, name, excess in find_oversized(rows, server.options.datacenter):
+                if excess:
+                    found.add((kind, name))
+                if excess and (kind, name) not in reported:
+                    values = fields(kind=kind, name=name[:200], problem=excess)
+                    server.log.warning("stored configuration is above a limit, delete or shrink it", extra=values)
+                await pauses.pause_if_due()
+            reported, pause_seconds = found, _SCAN_PAUSE_SECONDS + len(rows) / _SCANNED_PER_SECOND if rows else 0
+            del rows
+            await asyncio.sleep(pause_seconds)
+            await changed.wait()
+        finally:
+            watch.cancel()

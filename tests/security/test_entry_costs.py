@@ -1,0 +1,352 @@
+"""Configuration entries cause limited work, alone and together, and stored ones above a limit do not stop a server.
+
+Each shape is a list of entries with two lengths. The tests grow both, and count the calls and the memory of all agents.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+import pytest
+
+from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
+from tests.cluster.virtual_agents import current_links, disk_of, run_virtual_agents
+
+from .cost.counting import count_work
+
+Entry = dict[str, Any]
+MAX_CALLS: Final = 5_000_000
+MAX_RESPONSE_BYTES: Final = 16 << 20
+WARNING: Final = "stored configuration is above a limit"
+
+
+@pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
+def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
+    """Replace the usual fixture, because the calls of a real process cannot be counted."""
+    with run_virtual_agents(request.param) as virtual:
+        yield virtual
+
+
+def entry(kind: str, name: str = "web", **fields: Any) -> Entry:
+    return {"Kind": kind, "Name": name, **fields}
+
+
+HTTP: Final = entry("proxy-defaults", "global", Config={"protocol": "http"})
+resolver = partial(entry, "service-resolver")
+
+
+def names(count: int, prefix: str = "s") -> list[str]:
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+def subsets(count: int) -> Entry:
+    return {name: {} for name in names(count)}
+
+
+def failover(count: int) -> Entry:
+    return {"*": {"Datacenters": names(count, "dc")}}
+
+
+def router(destinations: list[Entry], name: str = "web") -> Entry:
+    return entry("service-router", name, Routes=[{"Destination": each} for each in destinations])
+
+
+def splitter(splits: list[Entry], name: str = "web") -> Entry:
+    return entry("service-splitter", name, Splits=[{"Weight": 0 if at else 100, **each} for at, each in enumerate(splits)])
+
+
+def to_subsets(count: int) -> list[Entry]:
+    return [{"ServiceSubset": name} for name in names(count)]
+
+
+def to_services(count: int, prefix: str = "s") -> list[Entry]:
+    return [{"Service": name} for name in names(count, prefix)]
+
+
+def headers(count: int) -> Entry:
+    return {"Set": dict.fromkeys(names(count, "x-"), "1")}
+
+
+def listeners(count: int, **fields: Any) -> list[Entry]:
+    return [{"Port": 1000 + number, "Protocol": "http", **fields} for number in range(count)]
+
+
+def gateway(count: int) -> Entry:
+    return entry("api-gateway", "edge", Listeners=[{"Name": str(each["Port"]), **each} for each in listeners(count)])
+
+
+def route(**fields: Any) -> Entry:
+    return entry("http-route", **{"Parents": [{"Name": "edge"}], "Rules": [{"Services": [{"Name": "web"}]}], **fields})
+
+
+def intentions(count: int, **fields: Any) -> Entry:
+    return entry("service-intentions", Sources=[{"Name": name, "Action": "allow"} for name in names(count)], **fields)
+
+
+def permissions(action: str, count: int) -> list[Entry]:
+    return [{"Action": action, "HTTP": {"PathExact": f"/{name}"}} for name in names(count)]
+
+
+def spell(number: int) -> str:
+    return "".join(letter.upper() if number >> place & 1 else letter for place, letter in enumerate("abcdefghijklm"))
+
+
+SHAPES: Final[dict[str, Callable[[int, int], list[Entry]]]] = {
+    "routes x datacenters": lambda m, n: [resolver(Subsets=subsets(m), Failover=failover(n)), router(to_subsets(m))],
+    "splits x targets": lambda m, n: [
+        resolver(Subsets=subsets(m), Failover={"*": {"Targets": to_services(n)}}),
+        splitter(to_subsets(m)),
+    ],
+    "spellings x datacenters": lambda m, n: [
+        router([{"Service": spell(number)} for number in range(m)]),
+        resolver(spell(0), Failover=failover(n)),
+    ],
+    "routes x splits": lambda m, n: [splitter(to_services(n)), router([{}] * m)],
+    "splits x splits": lambda m, n: [
+        splitter([{"Service": "inner", "Namespace": name} for name in names(m)]),
+        splitter(to_services(n), "inner"),
+    ],
+    "headers x splits": lambda m, n: [
+        splitter(to_services(n), "inner"),
+        splitter([{"Service": "inner", "RequestHeaders": headers(m)}]),
+    ],
+    "indirect": lambda m, n: [
+        resolver("last", Subsets=subsets(m)),
+        splitter([{"Service": "last", **each} for each in to_subsets(m)], "middle"),
+        router([{"Service": "middle"}]),
+        resolver("last", Subsets=subsets(m), Failover=failover(n)),
+    ],
+    "routes x redirects": lambda m, n: [
+        *(resolver(f"s{number}", Redirect={"Service": f"s{number + 1}"}) for number in reversed(range(n // 50 + 1))),
+        router([{"Service": "s0"}] * m),
+    ],
+    "referrers x splits": lambda m, n: [
+        *(router([{"Service": "web"}], name) for name in names(m // 50 + 1, "r")),
+        splitter(to_services(n)),
+        entry("proxy-defaults", "global", Config={"protocol": "grpc"}),
+    ],
+    "subsets x failovers": lambda m, n: [
+        resolver(Subsets=subsets(max(m, n)), Failover={name: {"Service": "other"} for name in names(n)})
+    ],
+    "routes x name": lambda m, n: [resolver(Redirect={"Service": "x" * 50 * n}), router([{}] * m)],
+    "routes x hash policies": lambda m, n: [
+        resolver(Subsets=subsets(m), LoadBalancer={"Policy": "maglev", "HashPolicies": [{"SourceIP": True}] * n}),
+        router(to_subsets(m)),
+    ],
+    "routes x regions": lambda m, n: [
+        resolver(Subsets=subsets(m), Failover={"*": {"Service": "other", "Policy": {"Regions": names(n, "region-" * 8)}}}),
+        router(to_subsets(m)),
+    ],
+    "wildcards x services": lambda m, n: [
+        *(entry("service-defaults", name, Protocol="http") for name in names(n // 50)),
+        entry("ingress-gateway", "edge", Listeners=listeners(m, Services=[{"Name": "*"}])),
+    ],
+    "listeners x parents": lambda m, n: [gateway(m), route(Parents=[{"Name": "edge"}] * n)],
+    "listeners x hostnames": lambda m, n: [route(Hostnames=names(n)), gateway(m)],
+    "filters x services": lambda m, n: [
+        route(Rules=[{"Filters": {"Headers": [headers(m)]}, "Services": [{"Name": name} for name in names(n)]}])
+    ],
+    "sources x meta": lambda m, n: [intentions(m, Meta=dict.fromkeys(names(n), "x" * (500 if n < 100 else 1)))],
+    "denials x permissions": lambda m, n: [
+        entry("service-intentions", Sources=[{"Name": "a", "Permissions": permissions("deny", m) + permissions("allow", n)}])
+    ],
+}
+READS: Final = (
+    "discovery-chain/web",
+    "internal/ui/topology?service=web",
+    "internal/ui/topology?service=edge",
+    "catalog/gateway-services/edge",
+    "config/api-gateway",
+    "config/bound-api-gateway",
+    "config/http-route",
+    "connect/intentions",
+)
+
+
+@contextmanager
+def within_budget() -> Iterator[None]:
+    with count_work(MAX_CALLS) as work:
+        yield
+    assert not work.interrupted_at
+
+
+def request(agent: Agent, method: str, path: str, body: object = None) -> tuple[int, str]:
+    status, _, data = agent.status_of(method, f"/v1/{path}", body, timeout=120)
+    assert len(data) < MAX_RESPONSE_BYTES
+    return status, data.decode()
+
+
+def write(agent: Agent, *entries: Entry) -> None:
+    for each in entries:
+        agent.http("PUT", "/v1/config", each, timeout=120)
+
+
+def last_index(agent: Agent) -> str:
+    return str(agent.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"])
+
+
+def without_limits() -> Any:
+    """Make the leader propose entries unchecked, as one of release 0.3.0 does."""
+    return patch("discovery.features.mesh.leader.entry_writer.check_change", lambda *_: iter(()))
+
+
+def grow(agent: Agent, entries: list[Entry]) -> None:
+    write(agent, HTTP)
+    for each in entries:
+        with within_budget():
+            status, text = request(agent, "PUT", "config", each)
+        assert status in (200, 400), text
+    for path in READS:
+        with within_budget():
+            status, text = request(agent, "GET", path)
+        assert status == 200, text
+
+
+@pytest.mark.parametrize(
+    ("shape", "lengths"),
+    [
+        pytest.param(shape, lengths, id=f"{shape}-{lengths[0]}-{lengths[1]}", marks=() if is_quick else pytest.mark.long)
+        for number, shape in enumerate(SHAPES)
+        for lengths in product((20, 600, 5000), (60, 2000))
+        for is_quick in [lengths == (600, 60) and number in (0, 3)]
+    ],
+)
+def test_entries_are_refused_or_cause_limited_work(tmp_path: Path, shape: str, lengths: tuple[int, int]) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        grow(agent, SHAPES[shape](*lengths))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shape", [shape for shape in SHAPES if shape != "filters x services"])
+def test_stored_entries_above_a_limit_cause_limited_work(tmp_path: Path, shape: str) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent, without_limits():
+        write(agent, HTTP)
+        for each in SHAPES[shape](3000, 3000):
+            with within_budget():
+                request(agent, "PUT", "config", each)
+        for path in READS:
+            with within_budget():
+                status, text = request(agent, "GET", path)
+            assert status == 200 or "expected at most" in text
+
+
+def test_large_real_chain_is_accepted(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, HTTP, resolver(Subsets=subsets(50), Failover=failover(30)), splitter(to_subsets(4)))
+        write(agent, router([*to_subsets(50), *to_services(500, "service-with-a-usual-name-"), *[{}] * 500]))
+        assert len(agent.http("GET", "/v1/discovery-chain/web")["Chain"]["Targets"]) == 2000
+
+
+def test_refused_entry_names_the_limit_and_does_not_enter_the_log(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, HTTP, resolver(Subsets=subsets(100), Failover=failover(50)))
+        before = last_index(agent)
+        status, text = request(agent, "PUT", "config", router(to_subsets(100)))
+        assert status == 400
+        assert "has 5151 targets" in text
+        assert "expected at most 2500" in text
+        status, text = request(agent, "PUT", "config", resolver("other", Failover=failover(2000)))
+        assert status == 400
+        assert "2000 Datacenters or Targets in one Failover, expected at most 100" in text
+        assert last_index(agent) == before
+
+
+def test_deletion_that_enlarges_a_chain_is_refused(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, HTTP, splitter([{"Service": "small"}], "big"), resolver("big", Redirect={"Service": "x" * 10_000}))
+        write(agent, router([{"Service": "big"}] * 1000))
+        status, text = request(agent, "DELETE", "config/service-splitter/big")
+        assert status == 400
+        assert 'discovery chain "web"' in text
+
+
+def test_check_of_many_chains_is_limited(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.state.entry_limits.MAX_STEPS", 100):
+        write(agent, HTTP, *(router([{"Service": "web"}] * 60, name) for name in "ab"))
+        assert "more than 100 Routes" in request(agent, "PUT", "config", resolver())[1]
+        agent.http("DELETE", "/v1/config/service-router/a")
+        write(agent, resolver())
+
+
+def test_single_intentions_cannot_grow_an_entry_above_its_limit(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, HTTP)
+        body = {"Permissions": permissions("deny", 220) + permissions("allow", 220)}
+        assert request(agent, "PUT", "connect/intentions/exact?source=a&destination=web", body)[0] == 200
+        status, text = request(agent, "PUT", "connect/intentions/exact?source=b&destination=web", body)
+        assert status == 400
+        assert "bytes of Permissions" in text
+
+
+PAIR: Final = (resolver(Subsets=subsets(100), Failover=failover(50)), router(to_subsets(100)))
+"""Entries that are within the limits alone."""
+
+
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_entries_that_are_written_together_do_not_pass_the_limit(tmp_path: Path, changes_leader: bool) -> None:
+    with running(Cluster(tmp_path, 3)) as cluster, background() as pool:
+        leader, followers = cluster.leader(), cluster.followers()
+        write(leader, HTTP, resolver(Subsets=subsets(100)))
+        for server in cluster.servers:
+            disk_of(server).slow(0.2)
+        before = last_index(leader)
+        replies = [pool.submit(request, leader, "PUT", "config", PAIR[0])]
+        until(lambda: last_index(followers[0]) != before, "the first entry to reach a follower")
+        if changes_leader:
+            current_links().cut(leader, followers)
+        replies.append(pool.submit(request, followers[0], "PUT", "config", PAIR[1]))
+        assert [reply.result()[0] for reply in replies] != [200, 200]
+        until(lambda: request(followers[0], "GET", "discovery-chain/web?consistent")[0] == 200, "a chain within the limits")
+
+
+def test_server_with_a_huge_chain_in_its_log_starts_and_lets_it_be_deleted(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1)) as cluster:
+        [agent] = cluster.servers
+        with without_limits():
+            write(agent, HTTP, *SHAPES["routes x datacenters"](5000, 5000), router([{"Service": "other"}], "shop"))
+        agent.kill()
+        start = len(agent.log())
+        with within_budget():
+            agent.start().ready()
+        until(lambda: 'kind="discovery chain" name=web' in agent.log()[start:], "the warning about the chain")
+        status, text = request(agent, "GET", "discovery-chain/web")
+        assert status == 400
+        assert 'discovery chain "web" has 5000 Datacenters' in text
+        assert request(agent, "GET", "discovery-chain/shop")[0] == 200
+        assert request(agent, "PUT", "config", resolver(Subsets=subsets(5000), Failover=failover(5001)))[0] == 400
+        write(agent, resolver(Subsets=subsets(5000), Failover=failover(1000)))
+        agent.http("DELETE", "/v1/config/service-router/web")
+        agent.http("DELETE", "/v1/config/service-resolver/web")
+        assert request(agent, "GET", "discovery-chain/web")[0] == 200
+
+
+def test_restored_entries_above_a_limit_are_named(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1)) as cluster:
+        [agent] = cluster.servers
+        with without_limits():
+            write(agent, gateway(800))
+        backup = agent.exchange("GET", "/v1/snapshot")[2]
+    (tmp_path / "new").mkdir()
+    with running(Cluster(tmp_path / "new", 1)) as cluster:
+        [agent] = cluster.servers
+        agent.http("PUT", "/v1/snapshot", backup)
+        until(lambda: WARNING in agent.log(), "the warning about the gateway")
+        [condition] = json.loads(request(agent, "GET", "config/api-gateway/edge")[1])["Status"]["Conditions"]
+        assert condition["Reason"] == "LimitExceeded"
+        agent.http("DELETE", "/v1/config/api-gateway/edge")
+
+
+def test_secondary_datacenter_does_not_copy_a_chain_above_a_limit(tmp_path: Path) -> None:
+    flags = ("-dev", '-hcl=primary_datacenter = "dc1"')
+    with run_agent(tmp_path, "s1", *flags) as primary:
+        with without_limits():
+            write(primary, HTTP, *PAIR, resolver("shop", Failover=failover(2)))
+        with run_agent(tmp_path, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}") as secondary:
+            until(lambda: "expected at most 2500" in secondary.log(), "the error of the replication")
+            assert request(secondary, "GET", "config/service-resolver/shop")[0] == 200
+            assert request(secondary, "GET", "discovery-chain/web")[0] == 200

@@ -1,0 +1,128 @@
+"""The store gives each change of a chain the result of release 0.3.0, which compiles the chains that the change affects."""
+
+import random
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from discovery.features.mesh.entries.rules import normalize_config_entry
+from discovery.model.discovery_chain import ChainOverrides
+from discovery.model.errors import InvalidRequest
+from discovery.state.chain_check import ChainChecker
+from discovery.state.discovery_chain import CHAIN_KINDS, ConfigEntry, compile_chain, related_services
+
+from .store_helpers import StoreHarness, config_entry
+
+Rows = dict[tuple[str, str], ConfigEntry]
+PLAIN = ["a", "b", "c", "d", "A"]
+COLLIDING = ["a", "b", "x.a", "x.b", "y.a"]
+"""The subset `x` of `a` has the same ID as the service `x.a`."""
+
+
+def generate_entry(rng: random.Random, names: list[str]) -> tuple[str, str, dict[str, Any]]:
+    def some(**choices: list[Any]) -> dict[str, Any]:
+        return {field: value for field, values in choices.items() if (value := rng.choice(values))}
+
+    def place(**more: list[Any]) -> dict[str, Any]:
+        return some(Service=["", *names], ServiceSubset=["", "", "", "x", "y"], **more)
+
+    def failover() -> dict[str, Any]:
+        targets = [place(Datacenter=["", "dc1", "dc2"], Peer=["", "", "", "p"]) for _ in range(rng.randint(1, 3))]
+        return rng.choice([{"Targets": targets}, place(Datacenters=[[], ["dc2"], ["dc1", "dc3"]])])
+
+    name, count = rng.choice(names), rng.choice([1, 2, 4])
+    subsets = some(Subsets=[{}, {"x": {}}, {"x": {}, "y": {}}], DefaultSubset=["", "", "x"])
+    protocol = rng.choice(["http"] * 5 + ["tcp", "grpc"])
+    choices: list[tuple[str, str, dict[str, Any]]] = [
+        ("proxy-defaults", "global", {"Config": {"protocol": protocol}}),
+        ("service-defaults", name, {"Protocol": protocol, **some(ExternalSNI=["", "sni"])}),
+        ("service-router", name, {"Routes": [{"Destination": place()} for _ in range(count)]}),
+        ("service-splitter", name, {"Splits": [{"Weight": 100 / count, **place()} for _ in range(count)]}),
+        ("service-resolver", name, {**subsets, "Redirect": place(Datacenter=["", "", "dc1", "dc2"], Peer=["", "", "", "p"])}),
+        ("service-resolver", name, {**subsets, "Failover": {rng.choice("**xy"): failover() for _ in range(2)}}),
+    ]
+    return rng.choices(choices, [1, 2, 2, 3, 3, 5])[0]
+
+
+def find_compiler_error(rows: Rows, services: list[str], protocol: str = "") -> str:
+    overrides = ChainOverrides(override_protocol=protocol)
+    try:
+        for service in services:
+            compile_chain(lambda kind, name: rows.get((kind, name.lower())), service, "dc1", overrides, "td")
+    except InvalidRequest as error:
+        return error.text
+    return ""
+
+
+def list_affected(rows: Rows, kind: str, name: str) -> list[str]:
+    entries = [entry for (other, _), entry in rows.items() if other in CHAIN_KINDS]
+    if kind == "proxy-defaults":
+        return sorted({entry["Name"] for entry in entries})
+    return [name, *sorted({entry["Name"] for entry in entries if name in related_services(entry)} - {name})]
+
+
+@pytest.mark.parametrize("names", [PLAIN, COLLIDING], ids=["plain", "colliding"])
+@pytest.mark.parametrize("runs", [40, pytest.param(600, marks=pytest.mark.long)])
+def test_each_change_has_the_result_of_the_compiler(names: list[str], runs: int) -> None:
+    results: Counter[str] = Counter()
+    for seed in range(runs):
+        rng, harness = random.Random(seed), StoreHarness()
+        harness.apply(config_entry("proxy-defaults", "global", Config={"protocol": "http"}))
+        for _ in range(60):
+            kind, name, fields = generate_entry(rng, names)
+            rows, key = dict(harness.store.config_entries.table.rows), (kind, name.lower())
+            if key in rows and rng.random() < 0.2:
+                command = config_entry(kind, name, op="delete")
+                del rows[key]
+            else:
+                try:
+                    rows[key] = normalize_config_entry(kind, name, fields)[1]
+                except InvalidRequest:
+                    continue
+                command = config_entry(kind, name, **rows[key])
+            expected, result = find_compiler_error(rows, list_affected(rows, *key)), harness.apply(command)
+            assert ("" if result is True else str(result)) == expected, f"seed {seed}"
+            results[expected] += 1
+    for text in ("inconsistent", "circular resolver", "circular reference", "not have a subset", "external SNI", "not permit"):
+        assert any(text in error for error in results), text
+    assert results[""] > runs * 10
+
+
+@pytest.mark.parametrize("protocol", ["", "tcp", "http"])
+def test_reads_find_the_error_of_the_compiler_and_count_all_its_targets(protocol: str) -> None:
+    for seed in range(150):
+        rng, rows = random.Random(seed), Rows()
+        rows["proxy-defaults", "global"] = {"Config": {"protocol": "http"}}
+        for _ in range(8):
+            kind, name, fields = generate_entry(rng, PLAIN)
+            with suppress(InvalidRequest):
+                rows[kind, name.lower()] = normalize_config_entry(kind, name, fields)[1]
+        compare_reads(rows, protocol)
+
+
+def compare_reads(rows: Rows, protocol: str) -> None:
+    def find(kind: str, name: str) -> ConfigEntry | None:
+        return rows.get((kind, name.lower()))
+
+    checker = ChainChecker(find, "dc1")
+    for service in PLAIN:
+        if expected := find_compiler_error(rows, [service], protocol):
+            with pytest.raises(InvalidRequest) as refusal:
+                checker.measure(service, protocol)
+            assert refusal.value.text == expected
+        else:
+            _, targets, _ = checker.measure(service, protocol).values()
+            assert targets >= len(compile_chain(find, service, "dc1", ChainOverrides(override_protocol=protocol), "td").targets)
+
+
+def test_error_that_the_compiler_misses_because_of_equal_ids_is_accepted() -> None:
+    harness = StoreHarness()
+    harness.apply(config_entry("proxy-defaults", "global", Config={"protocol": "http"}))
+    harness.apply(
+        config_entry("service-resolver", "a", Subsets={"x": {}}, Failover={"x": {"Service": "b", "ServiceSubset": "no"}})
+    )
+    routes = [{"Destination": {"Service": "x.a"}}, {"Destination": {"Service": "a", "ServiceSubset": "x"}}]
+    assert harness.apply(config_entry("service-router", "r", Routes=routes)) is True
+    assert harness.expect_error(config_entry("service-router", "r", Routes=routes[1:])).endswith('a subset named "no"')
