@@ -419,32 +419,38 @@ def list_failover_changes(failover: ConfigEntry) -> list[ConfigEntry]:
 
 
 def refuse_protocol(chain: str, service: str, protocol: str, expected: str) -> NoReturn:
+    """Refuse a chain whose services have different protocols. Raises `InvalidRequest`."""
     raise InvalidRequest(
         f'discovery chain "{chain}" uses inconsistent protocols; service "{service}" has "{protocol}" which is not "{expected}"'
     )
 
 
 def refuse_routing(chain: str, protocol: str) -> NoReturn:
+    """Refuse a chain that has a router or splitter, but no HTTP protocol. Raises `InvalidRequest`."""
     raise InvalidRequest(
         f'discovery chain "{chain}" uses a protocol "{protocol}" that does not permit advanced routing or splitting behavior'
     )
 
 
 def refuse_redirect_cycle(path: Sequence[Target]) -> NoReturn:
+    """Refuse redirects that return to an earlier target. Raises `InvalidRequest`."""
     raise InvalidRequest(f"detected circular resolver redirect: [{' -> '.join(step.id for step in path)}]")
 
 
 def refuse_cycle(node: str, path: Sequence[str]) -> None:
+    """Refuse a splitter that is on the path that leads to it. Raises `InvalidRequest`."""
     if node in path:
         raise InvalidRequest(f"detected circular reference: [{' -> '.join([*path[path.index(node) :], node])}]")
 
 
 def require_subset(target: Target, entry: ConfigEntry) -> None:
+    """Refuse a target whose resolver lacks its subset. Raises `InvalidRequest`."""
     if target.subset and target.subset not in (entry.get("Subsets") or {}):
         raise InvalidRequest(f'service "{target.service}" does not have a subset named "{target.subset}"')
 
 
 def validate_external_service(service: str, entry: ConfigEntry) -> None:
+    """Refuse the settings of a resolver that a service with an external SNI cannot have. Raises `InvalidRequest`."""
     for setting, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
         if entry.get(setting):
             raise InvalidRequest(f'service "{service}" has an external SNI set; cannot define {what} for external services')
