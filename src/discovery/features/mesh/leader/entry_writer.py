@@ -81,10 +81,14 @@ def _check(store: StateStore, command: Change) -> Iterator[None]:
 
 
 async def report_oversized(server: ServerContext) -> None:
-    """Log each stored object above a limit once, until cancelled. It may come from the log, a snapshot or another datacenter."""
+    """Log each stored object above a limit once. It may come from the log, a snapshot or another datacenter."""
     reported: set[tuple[str, str]] = set()
     while True:
-        await server.replica.finish_entry()
+        try:
+            await server.replica.finish_entry()
+        except NoLeader:
+            # The server has stopped.
+            return
         watch, changed = server.store.watches.watch((CONFIG_ENTRIES,)), asyncio.Event()
         rows, pauses, found = dict(server.store.config_entries.table.rows), Pauses(), set()
         try:
