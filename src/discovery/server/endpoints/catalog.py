@@ -20,12 +20,14 @@ from discovery.model.identifiers import fold, normalize_host
 from discovery.model.query import QueryResult
 from discovery.model.records import (
     ANY,
+    CRITICAL,
     SERF_CHECK_ID,
     CheckServiceNode,
     HealthCheck,
     Node,
     NodeService,
     ServiceNode,
+    Session,
     is_registered_by_agent,
     misuses_reserved_id,
 )
@@ -207,6 +209,8 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     await server.replica.finish_entry()
     _require_own_node(server.store, request)
     if not server.store.is_registered(command.request):
+        for session in _list_replaced_sessions(server.store, request):
+            await server.propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))))
         async with server.repeated_data.admit(server.store.catalog, command.request):
             await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
@@ -224,6 +228,15 @@ def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
     is_from_gossip = not is_registered_by_agent(node.meta) and store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
     if is_from_gossip and is_registered_by_agent(request.node_meta) and normalize_host(request.address) != node.address:
         raise InvalidRequest(f'Node "{request.node}" has another address than its agent. Register the node first.')
+
+
+def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> list[Session]:
+    """Return the sessions of a failed machine whose name an agent with another ID takes. That agent removes the old services."""
+    node, health = store.catalog.find_node(request.node), store.catalog.find_check(request.node, SERF_CHECK_ID)
+    if node is None or health is None or request.skip_node_update or not is_registered_by_agent(request.node_meta):
+        return []
+    is_replaced = health.status == CRITICAL and node.id and request.id and fold(node.id) != fold(request.id)
+    return store.sessions.list_for_node(node.node).value if is_replaced else []
 
 
 async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeService | None]) -> None:
