@@ -70,6 +70,14 @@ def test_large_template_is_refused(agent: Agent, service: Any, error: str) -> No
     assert error in text.decode()
 
 
+@pytest.mark.parametrize(("count", "length", "limit"), [(1, 2049, 2048), (33, 2048, 65_536)])
+def test_long_filters_of_subsets_are_refused(agent: Agent, count: int, length: int, limit: int) -> None:
+    subsets = {f"s{number}": {"Filter": "Service.ID == a".ljust(length, "a")} for number in range(count)}
+    status, _, text = agent.status_of("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "web", "Subsets": subsets})
+    assert status == 400
+    assert f"the limit is {limit}" in text.decode()
+
+
 def test_template_is_not_rendered_for_a_long_name(agent: Agent) -> None:
     service = {"Service": "${name.full}" * 255}
     agent.http("POST", "/v1/query", {**TEMPLATE, "Name": "x", "Service": service})

@@ -29,6 +29,8 @@ from .routing import ResolverFailover, ResolverRedirect, ServiceResolver, Servic
 
 _SUBSET: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _MAX_SUBSET: Final = 63
+_MAX_FILTER: Final = 2048
+_MAX_ALL_FILTERS: Final = 65_536
 _WEIGHTS: Final = 100
 _HOST: Final = re.compile(r"(\*|[^.]{1,63})(\.[^.]{1,63})*\.?")
 
@@ -149,7 +151,15 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
         _validate_failover(entry, subset, failover, names)
     for field, timeout in (("ConnectTimeout", entry.connect_timeout), ("RequestTimeout", entry.request_timeout)):
         require(timeout is None or timeout >= 0, f"Bad {field} '{timeout}', must be >= 0")
+    _limit_filters([len(subset.filter) for subset in subsets.values()])
     return entry
+
+
+def _limit_filters(lengths: list[int]) -> None:
+    """Refuse long filters, because agents parse each one again whenever the instances of the service change."""
+    longest, total = max(lengths, default=0), sum(lengths)
+    require(longest <= _MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {_MAX_FILTER}")
+    require(total <= _MAX_ALL_FILTERS, f"the Filters of all Subsets have {total} characters, and the limit is {_MAX_ALL_FILTERS}")
 
 
 def _validate_subset(name: str) -> None:
