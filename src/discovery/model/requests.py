@@ -617,6 +617,16 @@ class BootstrapRequest(Request, frozen=True, kw_only=True):
     token: str = ""
 
 
+class OwnMember(Record, frozen=True, kw_only=True):
+    """What a server announces in the LAN pool (`server_members.Member`). It has only a name until gossip has started."""
+
+    name: str = ""
+    address: str = ""
+    port: int = 0
+    tags: dict[str, str] = always(dict)
+    status: int = 0
+
+
 class BootstrapReply(Record, frozen=True, kw_only=True):
     """Reply to a bootstrap proposal. `reason` explains a rejection.
 
@@ -629,6 +639,8 @@ class BootstrapReply(Record, frozen=True, kw_only=True):
     reason: str = always(str)
     founders: list[str] = always(new_list)
     token: str = ""
+    member: OwnMember | None = None
+    """The replying server. Release 0.3.0 does not send it."""
 
 
 class RaftRemovePeerRequest(Request, frozen=True, kw_only=True):

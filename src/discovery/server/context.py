@@ -21,7 +21,7 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.model.requests import Empty, QueryOptions
-from discovery.model.server_members import ALIVE, Member, ServerMember, find_servers
+from discovery.model.server_members import ALIVE, Member, ServerMember
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
@@ -197,6 +197,8 @@ class ServerContext(GroupContext):
     rng: random.Random
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
+    list_servers: Callable[[], list[ServerMember]]
+    """Returns the members that are accepted as servers of this datacenter. Any other member can have the tags of a server too."""
     set_gossip_tag: Callable[[str, str], None]
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     address_of: Callable[[ServerId], Address]
@@ -243,8 +245,7 @@ class ServerContext(GroupContext):
 
     def find_other_servers(self) -> list[ServerMember]:
         """Return the other live servers of the datacenter."""
-        servers = find_servers(self.members(), self.options.datacenter)
-        return [server for server in servers if server.status == ALIVE and server.id != self.options.node_id]
+        return [server for server in self.list_servers() if server.status == ALIVE and server.id != self.options.node_id]
 
 
 def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:

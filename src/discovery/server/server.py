@@ -8,6 +8,8 @@ from functools import cached_property, partial
 from ipaddress import ip_address
 from typing import Final
 
+import msgspec
+
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
 from discovery.model import methods
@@ -19,20 +21,22 @@ from discovery.model.requests import (
     BootstrapReply,
     BootstrapRequest,
     Empty,
+    OwnMember,
     RaftRemovePeerRequest,
     TransferLeaderRequest,
     TransferLeaderResponse,
 )
-from discovery.model.server_members import FAILED, Member, find_servers, parse_server
+from discovery.model.server_members import FAILED, Member, parse_server
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.grpc.calls import Router
 from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
-from discovery.transport.rpc.client import RpcPool
+from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
@@ -74,7 +78,6 @@ from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
 from .leader.duties import LeaderDuties
-from .leader.new_servers import NewServers
 from .leader.primary import Primary
 from .leader.reconcile import Reconciler
 from .leader.restores import Restores
@@ -83,6 +86,7 @@ from .replication.address_proofs import AddressProofs
 from .replication.bootstrap import Bootstrap
 from .replication.capability_gate import CapabilityGate
 from .replication.catch_up import CatchUpMonitor, StallMonitor
+from .replication.known_servers import KnownServers
 from .replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
 from .replication.raft_node import Storage
 from .replication.replica import Replica
@@ -156,7 +160,8 @@ class Server:
         self.identities, self._guard, self.blocking_queries = group.identities, group.guard, group.blocking_queries
         metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
-        self.raft_node.addresses.is_trusted = self._proofs.is_trusted
+        self._servers = self._create_known_servers()
+        self.raft_node.addresses.is_trusted = lambda member: self._servers.check(member) and self._proofs.is_trusted(member)
         self._bootstrap = self._create_bootstrap()
         self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
         self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
@@ -190,7 +195,7 @@ class Server:
         self._gate = PortGate(self.context.find_restriction, lambda: self.replica.configuration.cluster_id, log)
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
-        self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, self.raft_node.addresses.is_known_host)
+        self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, book.is_trusted_host)
 
         group.attach(self.context, self.duties, self._port_limits, failed)
         self.direct_keys = group.keys
@@ -200,7 +205,7 @@ class Server:
         self.replica.hooks.require_capability = CapabilityGate(
             self.store,
             peers=lambda: self.replica.configuration.ids(),
-            servers=lambda: find_servers(gossip.members(), options.datacenter),
+            servers=self._servers.list_all,
             is_leader=lambda: self.replica.is_leader,
         ).require
 
@@ -259,6 +264,19 @@ class Server:
             missing_copies=missing,
         )
 
+    def _create_known_servers(self) -> KnownServers:
+        return KnownServers(
+            self._options.node_id,
+            self._options.node_name,
+            self._options.datacenter,
+            members=self._gossip.members,
+            configuration=lambda: self.replica.configuration,
+            ask=self._ask_for_member,
+            on_confirmed=self.member_changed,
+            tasks=self._tasks,
+            log=RateLimitedLog(self._log),
+        )
+
     def _create_bootstrap(self) -> Bootstrap:
         return Bootstrap(
             replica=self.replica,
@@ -279,8 +297,7 @@ class Server:
         return Autopilot(
             replica=self.replica,
             store=self.store,
-            datacenter=options.datacenter,
-            members=self._gossip.members,
+            servers=self._servers.list_all,
             options=AutopilotOptions(
                 settings=options.autopilot,
                 health_interval=options.server_health_interval,
@@ -299,7 +316,7 @@ class Server:
             members=self._gossip.members,
             has_contact=self.raft_node.has_contact,
             address_of=self.raft_node.addresses.find,
-            new_servers=NewServers(self._ping, self._tasks),
+            servers=self._servers,
             may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
             is_trusted=self._proofs.is_trusted,
             keeps_server=self._keeps_server,
@@ -341,6 +358,17 @@ class Server:
         """Check that there is a server at `address`. Raises `NoReply` and `RpcError`."""
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
+    async def _ask_for_member(self, address: Address) -> OwnMember | None:
+        """Return what the server at `address` announces in gossip, or None if it does not tell. Raises like `_ping`."""
+        request = BootstrapRequest(datacenter=self._options.datacenter, servers=[])
+        timeout = _PING_TIMEOUT + self.connect_seconds
+        try:
+            return (await self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=timeout)).member
+        except RpcError:
+            # Without certificates, it recognizes servers by their address, and may not know this one.
+            await self._ping(address)
+            return None
+
     def _create_context(self, agent_options: Options) -> ServerContext:
         options, members, replicator = self._options, self._gossip.members, None
         if options.access.enabled and self._primary is not None:
@@ -360,7 +388,7 @@ class Server:
                 store=self.store,
                 options=options.access,
                 datacenter=options.datacenter,
-                members=members,
+                servers=self._servers.list_all,
                 log=self._log,
             ),
             autopilot=self.autopilot,
@@ -378,6 +406,7 @@ class Server:
             log=self._log,
             tasks=self._tasks,
             members=members,
+            list_servers=self._servers.list_all,
             set_gossip_tag=self._gossip.set_tag,
             address_of=self.raft_node.addresses.find,
             name_of=self._find_name,
@@ -444,7 +473,7 @@ class Server:
             datacenter=options.datacenter,
             access=options.access,
             node_name=options.node_name,
-            has_tag_on_all_servers=self._datacenters.has_tag_on_all_servers,
+            has_tag_on_all_servers=lambda tag: self._datacenters.has_tag_on_all_servers(tag, self._servers.list_all()),
             members=self._gossip.members,
         )
         subscriptions = RpcSubscriptions(self.publisher, self.replica, self._admit_subscription)
@@ -453,7 +482,7 @@ class Server:
             {**self._schema.methods, BATCH: BATCH, SUBSCRIBE: SUBSCRIBE, HEARTBEAT: HEARTBEAT},
             translations=translations,
             streams={SUBSCRIBE: subscriptions.send_updates, HEARTBEAT: subscriptions.send_heartbeats},
-            is_server=self.raft_node.addresses.is_known_host,
+            is_server=self.raft_node.addresses.is_trusted_host,
             admit=self._admit_call,
         )
         protocols = {
@@ -471,7 +500,7 @@ class Server:
             else lambda: self._uncertified_rpc.accept_single_stream(),
             handshake_timeout=self._options.limits.rpc_handshake_timeout,
             max_per_client=self._options.limits.rpc_max_conns_per_client,
-            is_server=self.raft_node.addresses.is_known_host,
+            is_server=self.raft_node.addresses.is_trusted_host,
             child_processes=self.context.child_processes,
             check_type=self._gate.check_connection,
         )
@@ -528,7 +557,7 @@ class Server:
 
     def _find_name(self, server_id: ServerId) -> str:
         """Return the name of a server, or its address if gossip does not know it."""
-        servers = find_servers(self._gossip.members(), self._options.datacenter)
+        servers = self._servers.list_all()
         return next((server.name for server in servers if server.id == server_id), self.raft_node.addresses.find(server_id))
 
     def _describe_progress(self, server_id: ServerId) -> str:
@@ -632,7 +661,7 @@ class Server:
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
         self.raft_node.addresses.update_from_gossip([member])
-        server = parse_server(member)
+        server = parse_server(member) if self._servers.check(member) else None
         if server is not None and server.status == FAILED and not self.raft_node.has_contact(server.id):
             # Calls to this server fail now, and not only at their timeout.
             self._pool.disconnect(server.rpc_address)
@@ -679,7 +708,13 @@ class Server:
             await asyncio.sleep(_BOOTSTRAP_INTERVAL)
 
     async def _handle_bootstrap_proposal(self, request: BootstrapRequest) -> BootstrapReply:
-        return self._bootstrap.handle_request(request)
+        name = self._options.node_name
+        own = (
+            OwnMember(name=name, address=each.address, port=each.port, tags=each.tags, status=int(each.status))
+            for each in self._gossip.members()
+            if each.name == name
+        )
+        return msgspec.structs.replace(self._bootstrap.handle_request(request), member=next(own, OwnMember(name=name)))
 
     def _explain_no_leader(self) -> str:
         if self._stalls.reason:

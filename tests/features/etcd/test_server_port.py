@@ -22,7 +22,7 @@ from discovery.model.methods import Method
 from discovery.model.server_members import CAPABILITIES_TAG
 from discovery.server.leader import autopilot, promotion
 from discovery.server.leader.autopilot import DEFAULTS
-from discovery.server.leader.new_servers import NewServers
+from discovery.server.replication.known_servers import KnownServers
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BATCH
@@ -179,9 +179,9 @@ async def test_gossip_removes_no_member_that_is_down(servers: Cluster) -> None:
 
     forged = servers.add_node()
     forged.host = down.host
-    with mock.patch.object(NewServers, "has_replied", autospec=True, side_effect=NewServers.has_replied) as has_replied:
+    with mock.patch.object(KnownServers, "_find_doubt", autospec=True, side_effect=KnownServers._find_doubt) as call:
         servers.pool.put(forged.member())
-        await wait_until(lambda: has_replied.called, "the leader to look for the forged server")
+        await wait_until(lambda: call.called, "the leader to look for the forged server")
     assert down.id in leader.voters()
 
     # A real server without data takes the place of the member.
@@ -200,6 +200,8 @@ async def test_gossip_takes_no_vote_from_a_member(tmp_path: Path) -> None:
         for victim in await cluster.followers():
             victim.tags["read_replica"] = "1"
             cluster.pool.put(victim.member())
+        servers = (await cluster.leader()).server.context.list_servers
+        await wait_until(lambda: sum(not each.voter for each in servers()) == 2, "the tags to be confirmed")
         with mock.patch.object(autopilot, "decide", wraps=promotion.decide) as decide:
             await wait_until(lambda: decide.call_count > 2, "passes of autopilot")
         assert len((await cluster.leader()).voters()) == 3

@@ -1,5 +1,6 @@
 """Certificate authority on real servers: creation, signatures, rotation, and restored snapshots."""
 
+import asyncio
 import logging
 import time
 from pathlib import Path
@@ -157,11 +158,9 @@ async def test_authority_does_not_wait_for_a_failed_server_outside_of_raft(tmp_p
 
 async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, connect_ca=OPTIONS) as cluster:
-        node = cluster.add_node(expect=1)
-        old = cluster.add_node("old", ca="")
-        cluster.pool.put(old.member())
-        await node.start()
-        await cluster.leader()
+        nodes = [cluster.add_node(expect=2, ca="") for _ in range(2)]
+        await asyncio.gather(*(each.start() for each in nodes))
+        node, (old,) = await cluster.leader(), await cluster.followers()
         authority = await node.server.context.load_feature("mesh")
         assert authority is not None
         await wait_until(authority.find_unprepared, "the old server to be found")

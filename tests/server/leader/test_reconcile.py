@@ -244,7 +244,8 @@ async def test_renamed_server_remains_in_raft(tmp_path: Path) -> None:
         renamed = (await cluster.followers())[0]
         await wait_for_status(leader, renamed.name, "passing")
         old = renamed.name
-        cluster.pool.put(msgspec.structs.replace(renamed.member(), name="renamed"))
+        renamed.name = "renamed"
+        await renamed.restart()
         await wait_for_status(leader, "renamed", "passing")
         cluster.pool.set_status(old, LEFT)
         await wait_until(lambda: old not in node_names(leader), "the old name to be deregistered")
@@ -279,7 +280,8 @@ async def test_server_that_does_not_reply_is_not_added_to_raft(tmp_path: Path) -
             cluster.pool.put(msgspec.structs.replace(member, tags=member.tags | {"id": node_id(100 + number)}))
         joined = await cluster.add_node().start()
         await wait_until(lambda: len(only.server.replica.configuration.servers) == 2, "the new server to be added")
-        await wait_until(lambda: only.serf_status("forged19") == "passing", "the forged members to be reconciled")
+        await wait_for_status(only, joined.name, "passing")
+        assert only.serf_status("forged19") is None
         assert {each.id for each in only.server.replica.configuration.servers} == {only.id, joined.id}
 
 

@@ -53,7 +53,7 @@ class CommandReceiver:
         self._datacenter = agent.options.datacenter
 
     async def run(self) -> None:
-        """Receive commands until cancelled. Servers that do not know them get no request, because they would log it."""
+        """Receive commands until cancelled. Consul's servers get no request, because they would log it."""
 
         def on_error(error: DiscoveryError, seconds: float) -> None:
             _log.debug("waiting for commands failed, will retry", extra=fields(retry_seconds=seconds, error=error))
@@ -61,13 +61,14 @@ class CommandReceiver:
         await follow(self._receive, _PACING, on_error, index=a.NO_COMMANDS_INDEX)
 
     def _has_capable_servers(self) -> bool:
+        """Return whether any server may know commands. The servers decide about the others, whose tags may be invented."""
         servers = [server for server in find_servers(self._agent.gossip.members(), self._datacenter) if server.status == ALIVE]
-        return bool(servers) and all(AGENT_COMMANDS.name in server.capabilities for server in servers)
+        return any(AGENT_COMMANDS.name in server.capabilities for server in servers)
 
     async def _receive(self, refused_index: int) -> int:
         """Wait for commands, and take them. Return their index after a refusal, so that they are not requested again."""
         if not self._has_capable_servers():
-            raise DiscoveryError("no server is alive, or not all of them support commands")
+            raise DiscoveryError("no live server supports commands")
         query = NodeSpecificRequest(node=self._node, min_query_index=refused_index, max_query_time=_WAIT_NS, allow_stale=True)
         index = (await self._call(AGENT_COMMAND_WAIT, query)).index
         if index in (refused_index, a.NO_COMMANDS_INDEX):

@@ -11,7 +11,6 @@ from typing import Final
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.model.requests import Request
-from discovery.model.server_members import find_servers
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
 from discovery.telemetry import fields
@@ -40,7 +39,7 @@ class ServerPod:
         peers, has_zones = server.replica.configuration.servers, bool(server.autopilot.settings.redundancy_zone_tag)
         standbys = [peer.id for peer in peers if not peer.voter]
         if standbys and not has_zones:
-            replicas = {each.id for each in find_servers(server.members(), server.options.datacenter) if not each.voter}
+            replicas = {each.id for each in server.list_servers() if not each.voter}
             standbys = [each for each in standbys if each in replicas]
         return Quorum(
             voters=tuple(peer.id for peer in peers if peer.voter),

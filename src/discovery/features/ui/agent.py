@@ -26,13 +26,13 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 
 
 async def _request_recording(agent: AgentContext) -> None:
-    """Repeat the request until cancelled, because servers join and restart. Those that do not know it would log it."""
+    """Repeat the request until cancelled, because servers join and restart. Consul's servers would log it."""
     pause = _FIRST_PAUSE_SECONDS
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, _MAX_PAUSE_SECONDS)
         servers = [each for each in find_servers(agent.gossip.members(), agent.options.datacenter) if each.status == ALIVE]
-        if servers and all(UI.name in server.capabilities for server in servers):
+        if any(UI.name in server.capabilities for server in servers):
             try:
                 await agent.mode.call_unmetered(INTERNAL_START_RECORDING, StartRecordingRequest())
             except DiscoveryError as error:

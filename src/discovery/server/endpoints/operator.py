@@ -13,7 +13,6 @@ from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
-from discovery.model.server_members import find_servers
 from discovery.server.access import catalog_reads
 from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, Rule, keep, requires
 from discovery.server.access.catalog_writes import require_on_node
@@ -77,7 +76,7 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
 async def _get_raft_configuration(
     server: ServerContext, describe_progress: Callable[[ServerId], str], _request: r.DCSpecificRequest
 ) -> r.RaftConfigurationResponse:
-    names = {peer.id: peer.name for peer in find_servers(server.members(), server.options.datacenter)}
+    names = {peer.id: peer.name for peer in server.list_servers()}
     leader = server.replica.leader_id
     return r.RaftConfigurationResponse(
         servers=[

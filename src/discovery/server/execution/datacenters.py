@@ -74,10 +74,10 @@ class Datacenters:
                 distances.setdefault(server.datacenter, []).append(_distance(origin, self._pool.coordinate_of(name)))
         return sorted(distances, key=lambda datacenter: (statistics.median(distances[datacenter]), datacenter))
 
-    def has_tag_on_all_servers(self, tag: str) -> bool:
-        """Return whether the other datacenters see this gossip tag on all servers of the own one that have not left."""
-        tags = {member.name: member.tags for member in self._pool.members()}
-        return all(tag in tags[name] for name, server in self._servers() if server.datacenter == self._own)
+    def has_tag_on_all_servers(self, tag: str, servers: Iterable[ServerMember]) -> bool:
+        """Return whether the other datacenters see this gossip tag on all these `servers` of the own one that have not left."""
+        names = {f"{server.name}.{self._own}" for server in servers}
+        return all(tag in member.tags for member in self._pool.members() if member.name in names and member.status != LEFT)
 
     def list_coordinates(self) -> list[DatacenterMap]:
         """Return the coordinates of the servers of each datacenter."""

@@ -14,7 +14,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.errors import RequestFailed
-from discovery.model.server_members import Member, find_servers, is_current
+from discovery.model.server_members import ServerMember, is_current
 from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
@@ -33,7 +33,7 @@ _BATCH: Final = 1000
 
 
 class AccessDuty:
-    """Task of the leader. `members` returns the LAN pool."""
+    """Task of the leader. `servers` returns the gossip members that are accepted as servers."""
 
     def __init__(
         self,
@@ -42,15 +42,14 @@ class AccessDuty:
         store: StateStore,
         options: AccessOptions,
         datacenter: str,
-        members: Callable[[], Iterable[Member]],
+        servers: Callable[[], Iterable[ServerMember]],
         log: logging.Logger,
     ) -> None:
         self._replica = replica
         self._store = store
         self._options = options
-        self._datacenter = datacenter
         self._is_primary = options.primary_datacenter in ("", datacenter)
-        self._members = members
+        self._servers = servers
         self._log = log
         self._ready = asyncio.Event()
 
@@ -80,7 +79,7 @@ class AccessDuty:
 
     def find_unprepared(self) -> list[str]:
         """Return the names of the other servers without access control lists, which may be unable to read their commands."""
-        servers, peers = find_servers(self._members(), self._datacenter), self._replica.configuration.ids()
+        servers, peers = self._servers(), self._replica.configuration.ids()
         others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.access_control)
 

@@ -20,7 +20,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import RaftIndex, ServerId
 from discovery.model.records import AutopilotConfig
-from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, ServerMember, find_servers
+from discovery.model.server_members import ALIVE, STATUS_NAMES, ServerMember
 from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
@@ -107,23 +107,21 @@ def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId
 
 
 class Autopilot:
-    """`members` returns the LAN pool."""
+    """`servers` returns the gossip members that are accepted as servers."""
 
     def __init__(
         self,
         *,
         replica: Replica,
         store: StateStore,
-        datacenter: str,
-        members: Callable[[], Iterable[Member]],
+        servers: Callable[[], Iterable[ServerMember]],
         options: AutopilotOptions,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
         self._replica = replica
         self._store = store
-        self._datacenter = datacenter
-        self._members = members
+        self._servers = servers
         self._options = options
         self._metrics = metrics
         self._log = log
@@ -209,10 +207,7 @@ class Autopilot:
 
     def observe(self) -> list[Observation]:
         """Return the present state of all servers of the Raft configuration, and update the metrics."""
-        members: dict[str, ServerMember] = {}
-        for member in find_servers(self._members(), self._datacenter):
-            if member.id not in members or member.status == ALIVE:
-                members[member.id] = member
+        members = {member.id: member for member in self._servers()}
         settings = self.settings
         servers = self._replica.configuration.servers
         observations = [self._observe(server, members.get(server.id), settings) for server in servers]

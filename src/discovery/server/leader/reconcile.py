@@ -57,6 +57,7 @@ from discovery.model.server_members import (
 )
 from discovery.model.session_ttl import read_session_ttl
 from discovery.raft.messages import Server
+from discovery.server.replication.known_servers import KnownServers
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
 from discovery.state.session import check_ids
@@ -67,7 +68,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import propose
 from .member_queue import DRAIN_TIME, MemberQueue
-from .new_servers import NewServers
 from .node_claims import NodeClaims
 
 _BATCH_SIZE: Final = 50
@@ -110,7 +110,7 @@ class Reconciler:
         members: Callable[[], Iterable[Member]],
         has_contact: Callable[[ServerId], bool],
         address_of: Callable[[ServerId], Address],
-        new_servers: NewServers,
+        servers: KnownServers,
         may_join: Callable[[ServerMember], bool],
         is_trusted: Callable[[Member], bool],
         keeps_server: Callable[[int], bool],
@@ -124,7 +124,7 @@ class Reconciler:
         """Members that have changed since the last pass."""
         self._has_contact = has_contact
         self._address_of = address_of
-        self._new_servers = new_servers
+        self._servers = servers
         self._may_join = may_join
         self._is_trusted = is_trusted
         self._keeps_server = keeps_server
@@ -244,7 +244,11 @@ class Reconciler:
         if member.tags.get("dc", self._datacenter) != self._datacenter:
             return
         if (server := parse_server(member)) is not None:
-            self._server_ids[fold(member.name)] = server.id
+            if self._servers.check(member):
+                self._server_ids[fold(member.name)] = server.id
+            elif member.status == ALIVE:
+                # It is queued again when it has confirmed its claim.
+                return
         if member.status != FAILED:
             self._restarting_since.pop(member.name, None)
         if member.status != ALIVE:
@@ -459,7 +463,7 @@ class Reconciler:
         if id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
-        is_kept = self._keeps_server(member.status)
+        is_kept = self._keeps_server(member.status) or (server is not None and self._is_copy(server))
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
         if self._owns_node(member) and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
@@ -512,7 +516,7 @@ class Reconciler:
     async def _add_to_raft(self, server: ServerMember, member: Member) -> bool:
         """Add a new server without a vote, or update the address of a known one.
 
-        Return False if a living server prevents it, or if the new server has not replied yet.
+        Return False if a living server prevents it.
         """
         configuration = self._replica.configuration
         known = configuration.get(server.id)
@@ -531,9 +535,6 @@ class Reconciler:
             return False
         if known is None and not self._may_join(server):
             return False
-        # This comes first, because forged gossip could otherwise remove a server that is down from its address.
-        if known is None and not self._new_servers.has_replied(server.rpc_address, lambda: self.queue.add(member)):
-            return False
         previous_owners = [
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id
         ]
@@ -549,6 +550,10 @@ class Reconciler:
         self._log.info(event, extra=fields(server=server.name, id=server.id, address=server.rpc_address))
         await self._replica.add_server(server.id, server.rpc_address, voter=known is not None and known.voter)
         return True
+
+    def _is_copy(self, server: ServerMember) -> bool:
+        """Return whether the id of a member belongs to a server with another name."""
+        return any(each.id == server.id and each.name != server.name for each in self._servers.list_all())
 
     def _log_contradiction(self, server: Server, report: str) -> None:
         """Log that gossip contradicts Raft, once for each report. It does so for a moment whenever a server leaves."""

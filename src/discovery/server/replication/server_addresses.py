@@ -3,8 +3,8 @@
 Addresses from gossip take precedence over those of the Raft configuration: gossip knows new addresses after a restart, and
 servers that are not in the Raft log yet. Thus servers find each other even if all of them restart with new addresses.
 
-But gossip may be wrong or forged. While a server replies at its present address, a new one has to wait, unless the Raft
-configuration has it too.
+But gossip may be wrong or forged. An address replaces a known one only if it is trusted (`known_servers.py`). While a server
+replies at its current address, a new one has to wait, unless the Raft configuration has it too.
 """
 
 from collections.abc import Callable, Iterable
@@ -94,6 +94,11 @@ class ServerAddresses:
     def is_known_host(self, host: str) -> bool:
         """Return whether a server at this host is in the Raft configuration, or runs according to gossip."""
         return any(host in self.find_hosts(server_id) for server_id in self._members.union(self._running.values()))
+
+    def is_trusted_host(self, host: str) -> bool:
+        """Return the same as `is_known_host`, but without the servers that have only an untrusted address."""
+        ids = self._members.union(self._gossiped.keys() & self._running.values())
+        return any(host in self.find_hosts(server_id) for server_id in ids)
 
     def is_replaced(self, server_id: ServerId) -> bool:
         """Return whether a new server runs at the address of this one, as after the loss of its data directory and id."""

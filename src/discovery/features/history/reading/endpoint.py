@@ -10,7 +10,7 @@ from discovery.features.history.schema import HISTORY_READ, HistoryReply, Histor
 from discovery.features.history.store import HistoryUnavailable
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.identifiers import fold
-from discovery.model.server_members import ALIVE, FAILED, ServerMember, find_servers, is_current
+from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
 from discovery.server.access.call import SELF_CHECKED
 from discovery.server.context import ServerContext
 
@@ -52,7 +52,7 @@ class HistoryEndpoint:
 
     def _find_others(self) -> dict[str, ServerMember]:
         options = self._server.options
-        servers, peers = find_servers(self._server.members(), options.datacenter), self._server.replica.configuration.ids()
+        servers, peers = self._server.list_servers(), self._server.replica.configuration.ids()
         return {
             each.name: each
             for each in servers

@@ -46,7 +46,7 @@ from discovery.features.mesh.ca.settings import (
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
-from discovery.model.server_members import find_servers, is_current
+from discovery.model.server_members import is_current
 from discovery.server.context import ServerContext
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
@@ -130,9 +130,8 @@ class CertificateAuthority:
         self._config = config
         self._replica = server.replica
         self._store = server.store
-        self._datacenter = server.options.datacenter
         self.primary = primary
-        self._members = server.members
+        self._list_servers = server.list_servers
         self._propose = server.propose
         self._log = server.log
         self._requested = asyncio.Event()
@@ -266,7 +265,7 @@ class CertificateAuthority:
 
     def find_unprepared(self) -> list[str]:
         """Return the names of the other servers whose version has no certificate authority."""
-        servers, peers = find_servers(self._members(), self._datacenter), self._replica.configuration.ids()
+        servers, peers = self._list_servers(), self._replica.configuration.ids()
         others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.connect_ca)
 

@@ -11,7 +11,6 @@ from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import fold
 from discovery.model.requests import Request
-from discovery.model.server_members import find_servers
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
@@ -68,7 +67,7 @@ class Reports:
     def _update_servers(self, replies: dict[str, ServerReport | None]) -> None:
         """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
         server, previous = self._server, self.get_survey()
-        names: dict[str, str] = {each.id: each.name for each in find_servers(server.members(), server.options.datacenter)}
+        names: dict[str, str] = {each.id: each.name for each in server.list_servers()}
         holders = {each.server: each.server_name for row in previous.table.ranges for each in row.replicas}
         running_names = {fold(names[server_id]) for server_id, reply in replies.items() if reply and server_id in names}
         self._servers = {}

@@ -1,10 +1,10 @@
 """Names and addresses of replicas. `servers` always maps the node IDs of servers to the addresses of their ports."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from discovery.model.identifiers import Address, ServerId, join_child_address
-from discovery.model.server_members import ALIVE, Member, find_servers
+from discovery.model.server_members import ServerMember
 
 from ..schema import Range, RangeReplica
 
@@ -35,7 +35,11 @@ def list_addresses(row: Range | None, servers: Mapping[str, Address]) -> list[Ad
     return list(dict.fromkeys(join_child_address(servers[each.server], each.process) for each in replicas))
 
 
-def map_servers(members: Iterable[Member], datacenter: str) -> dict[str, Address]:
-    """Return `servers` from gossip. A failed server is included, because it may still be reachable."""
-    servers = sorted(find_servers(members, datacenter), key=lambda server: server.status == ALIVE)
-    return {server.id: server.rpc_address for server in servers}
+def list_claimed_addresses(row: Range | None, claims: Sequence[ServerMember]) -> list[Address]:
+    """Return the same for the servers in gossip. A failed one is included, because it may still be reachable.
+
+    Any member can copy the id of a server, so all with that id are included. Only the real one can reply.
+    """
+    replicas = (each for each in (row.replicas if row else ()) if each.started)
+    pairs = ((claim.rpc_address, each.process) for each in replicas for claim in claims if claim.id == each.server)
+    return list(dict.fromkeys(join_child_address(address, process) for address, process in pairs))

@@ -20,7 +20,6 @@ from discovery.config.options import Options
 from discovery.daemon.settings import snapshot_policy
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.server_members import find_servers
 from discovery.raft.options import Options as RaftOptions
 from discovery.server.context import ServerContext
 from discovery.storage.errors import StorageError
@@ -208,7 +207,7 @@ class ProcessManager:
 
     def _map_servers(self, table: RangeTable) -> dict[str, Address]:
         server = self._server
-        ids = {each.id for each in find_servers(server.members(), server.options.datacenter)} | server.replica.configuration.ids()
+        ids = {each.id for each in server.list_servers()} | server.replica.configuration.ids()
         ids |= {ServerId(each.server) for row in table.ranges for each in row.replicas}
         return {each: address for each in ids if (address := server.address_of(each))}
 

@@ -18,7 +18,7 @@ from discovery.model.feature import KeyRead
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import is_blocking, reduce_wait, resume_query
-from discovery.model.server_members import Member
+from discovery.model.server_members import Member, ServerMember, find_servers
 from discovery.tasks import authors, cancel_task, replace_outcomes, runtime, start_task
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.server import caller
@@ -61,7 +61,7 @@ class AgentGroups:
         self._call_main = call_main
         self._members = members
         self._datacenter = datacenter
-        self._servers: dict[str, Address] = {}
+        self._servers: list[ServerMember] = []
         self._servers_expire_at = 0.0
         self.ranges = GroupClient(dialer, self._find_addresses, hold_time=_RANGE_HOLD_SECONDS)
 
@@ -71,9 +71,9 @@ class AgentGroups:
 
     def _find_addresses(self, range_id: int) -> Sequence[Address]:
         if self.now() >= self._servers_expire_at:
-            self._servers = addresses.map_servers(self._members(), self._datacenter)
+            self._servers = find_servers(self._members(), self._datacenter)
             self._servers_expire_at = self.now() + _SERVER_LIST_SECONDS
-        return addresses.list_addresses(self._get_table().find_range(range_id), self._servers)
+        return addresses.list_claimed_addresses(self._get_table().find_range(range_id), self._servers)
 
     def now(self) -> float:
         return runtime.monotonic()
