@@ -198,6 +198,7 @@ class Fleet:
         """Servers that may lack their data or their vote, until the cluster is healthy again."""
         self.has_had_outage = True
         """Whether there was a fault since the cluster was last healthy."""
+        self.has_hostile_members = False
         self.patient_until = 0.0
         """Time until which the documentation allows that results are outdated, also without a fault."""
         self.changed_at = 0.0

@@ -19,6 +19,7 @@ from .datacenters import Datacenters, Federation
 from .disks import Disks
 from .faults import Faults
 from .fleet import Fleet, Part
+from .hostile import Hostile
 from .keys import Keys
 from .operators import Operators
 from .ranges import Ranges
@@ -36,7 +37,10 @@ FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""
 MESH_PARTS: Final = (Operators, Faults, VirtualIps)
 FIRST_MESH_SEED: Final = 2_000_000
-"""The fleets of this seed and all later ones have one datacenter, and services of the mesh."""
+"""The fleets from this seed to `FIRST_HOSTILE_SEED` have one datacenter, and services of the mesh."""
+HOSTILE_PARTS: Final = (Operators, Faults, Hostile)
+FIRST_HOSTILE_SEED: Final = 3_000_000
+"""The fleets of this seed and all later ones have one datacenter, and hostile members."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -85,6 +89,8 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_HOSTILE_SEED:
+        return HOSTILE_PARTS
     return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
 
 

@@ -70,7 +70,7 @@ class Operators(Part):
     def change_case_of_name(self, rng: random.Random) -> bool:
         """Start a client with another spelling of its name, after the others have noticed its failure."""
         fleet, client = self.fleet, rng.choice([each for each in self.fleet.machines if not each.is_server])
-        if fleet.has_had_outage:
+        if fleet.has_had_outage or fleet.has_hostile_members:
             return False
         stopped = fleet.stop(client, signal.SIGTERM)
         fleet.retry(self._check_members, HEALING_SECONDS)

@@ -4,7 +4,15 @@ import warnings
 
 import pytest
 
-from .history import FIRST_FEDERATION_SEED, FIRST_MESH_SEED, MIN_FAULTS, MIN_OPERATIONS, count_faults, simulate
+from .history import (
+    FIRST_FEDERATION_SEED,
+    FIRST_HOSTILE_SEED,
+    FIRST_MESH_SEED,
+    MIN_FAULTS,
+    MIN_OPERATIONS,
+    count_faults,
+    simulate,
+)
 from .planted import BUGS, FEDERATION_BUGS, LIKELY_SEEDS, plant
 
 
@@ -14,7 +22,13 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
 
 @pytest.mark.timeout(1200)  # Some seeds need 90 s of processor time, and get a fraction of a core.
 @pytest.mark.parametrize(
-    "seed", [*list_seeds(0, 6, 54), *list_seeds(FIRST_FEDERATION_SEED, 2, 12), *list_seeds(FIRST_MESH_SEED, 0, 6)]
+    "seed",
+    [
+        *list_seeds(0, 6, 54),
+        *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
+        *list_seeds(FIRST_MESH_SEED, 0, 6),
+        *list_seeds(FIRST_HOSTILE_SEED, 1, 5),
+    ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     result = simulate(seed)
