@@ -7,6 +7,7 @@
   node whose name belongs to a dead member with another ID.
 - Members that left are deregistered. So are failed members that were reaped, and nodes that this leader has never seen as
   members, but only when they have no session that depends on a TTL instead of `serfHealth`.
+- A member with the tags of a server is ignored until `KnownServers` accepts it.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
@@ -175,7 +176,9 @@ class Reconciler:
             await pauses.pause_if_due()
             if self._serf_status(node.node) is not None:
                 await self._log_refusal(node.node, self._remove_unknown_node(node))
-        owners = {(member.name, "" if member.status == ALIVE else id_of(member)) for member in members}
+        servers = {server.name for server in self._servers.list_all()}
+        accepted = (each for each in members if each.status != ALIVE or each.name in servers or parse_server(each) is None)
+        owners = {(member.name, "" if member.status == ALIVE else id_of(member)) for member in accepted}
         absent = [
             node
             for node in nodes
