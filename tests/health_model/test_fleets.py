@@ -10,6 +10,7 @@ from .history import (
     FIRST_MESH_SEED,
     MIN_FAULTS,
     MIN_OPERATIONS,
+    Step,
     count_faults,
     simulate,
 )
@@ -27,7 +28,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(0, 6, 54),
         *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
-        *list_seeds(FIRST_HOSTILE_SEED, 1, 5),
+        *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -35,6 +36,13 @@ def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     assert not result.failure, result.describe()
     assert count_faults(result.counts) >= MIN_FAULTS
     assert result.counts.total() - count_faults(result.counts) >= MIN_OPERATIONS
+
+
+@pytest.mark.timeout(600)
+def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
+    names = ["join_as_hostile", "change_hostile_tags", "join_as_hostile", "register_as_hostile", "end_hostile"] * 4
+    result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
+    assert not result.failure, result.describe()
 
 
 @pytest.mark.long
