@@ -117,7 +117,7 @@ def _vary(item: Any, number: int) -> Any:
     # Further names in a nested record usually refer to other objects, which must exist.
     is_nested = any(isinstance(value, dict) and value for value in item.values())
     names = [name for name in item if name in _UNIQUE_FIELDS and isinstance(item[name], str) and item[name]]
-    changed = {name: _vary(item[name], number) for name in names if name != "Node" or len(names) == 1}
+    changed = {name: _vary(item[name], number) for name in names if name != "Node" or "Address" in item}
     changed |= {name: item[name] + number for name in _PORT_FIELDS & item.keys() if item[name]}
     if is_nested and not changed:
         changed = {name: _vary(value, number) for name, value in item.items() if isinstance(value, dict)}

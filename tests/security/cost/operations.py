@@ -27,7 +27,7 @@ TOKEN: Final = "{token}"
 """Text that stands for the token. `{session}`, `{query}` and `{intention}` stand for the IDs of stored objects."""
 
 SERVICE: Final = {"ID": "w", "Service": "web", "Tags": ["t"], "Port": 80}
-CHECK: Final = {"Node": "n1", "CheckID": "c", "Status": "passing", "ServiceID": "w"}
+CHECK: Final = {"CheckID": "c", "Status": "passing", "ServiceID": "w"}
 REGISTRATION: Final = {"Node": "n1", "Address": "10.0.0.1", "Service": SERVICE, "Checks": [CHECK]}
 QUERY: Final = {"Name": "q", "Service": {"Service": "web"}}
 INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "Action": "allow"}
@@ -43,7 +43,7 @@ _TEMPLATE: Final = QUERY | {"Name": "t", "Template": {"Type": "name_prefix_match
 _CATALOG_OPERATIONS: Final = (
     {"Node": {"Verb": "set", "Node": {"Node": "n1", "Address": "10.0.0.2"}}},
     {"Service": {"Verb": "set", "Node": "n1", "Service": SERVICE}},
-    {"Check": {"Verb": "set", "Check": CHECK}},
+    {"Check": {"Verb": "set", "Check": CHECK | {"Node": "n1"}}},
 )
 _REQUESTS: Final[dict[str, list[Any]]] = {
     "Catalog.Register": [_PROXY_REGISTRATION],

@@ -1,4 +1,4 @@
-"""Registrations above a limit at an agent."""
+"""Registrations and settings above a limit, through the HTTP API of an agent."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,6 +26,7 @@ def test_agent_refuses_what_the_servers_would_refuse(tmp_path: Path) -> None:
         for path, body, field in (
             ("agent/service/register", SERVICE, b"Tags"),
             ("agent/service/register", {"Name": "web", "Connect": {"SidecarService": {"Tags": SERVICE["Tags"]}}}, b"Tags"),
+            ("agent/service/register", {"Name": "web", "Checks": [{"TTL": "1h"}] * 257}, b"Checks"),
             ("agent/check/register", {"Name": "a" * 5000, "TTL": "1h"}, b"Name"),
             ("catalog/register", {"Node": "a" * 5000, "Address": "10.0.0.1"}, b"Node"),
         ):
@@ -33,6 +34,15 @@ def test_agent_refuses_what_the_servers_would_refuse(tmp_path: Path) -> None:
             assert status == 413
             assert b"Field " + field in text
         assert agent.http("GET", "/v1/agent/services") == {}
+
+
+def test_settings_that_each_upstream_repeats_are_limited(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1)) as cluster:
+        defaults = {"EnvoyClusterJSON": "{" + " " * 20_000 + "}"}
+        entry = {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": {"Defaults": defaults}}
+        status, _, text = cluster.servers[0].status_of("PUT", "/v1/config", entry)
+        assert status == 400
+        assert b"UpstreamConfig.Defaults" in text
 
 
 def test_agent_starts_with_a_stored_registration_above_a_limit(tmp_path: Path) -> None:

@@ -27,9 +27,10 @@ from .target import OWNER, Cost, Target
 
 MAX_CALLS: Final = 400_000
 """Budget of a request. A small write needs about 10,000 calls."""
-CALLS_PER_ELEMENT: Final = 1000
+CALLS_PER_ELEMENT: Final = 1500
 """Further budget for each element of a list or map that is accepted, such as a registration of a bulk request."""
-CALLS_PER_REFUSED_ELEMENT: Final = 200
+CALLS_PER_REFUSED_ELEMENT: Final = 500
+"""Replaces it if nothing is written. The agent may have to decode and validate each element."""
 RESTART_CALLS: Final = 1_500_000
 """Further budget of a restart, most of which it needs with any data."""
 MAX_BYTES: Final = 128 << 20

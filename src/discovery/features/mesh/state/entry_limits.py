@@ -23,7 +23,7 @@ from discovery.state.chain_check import (
     find_excess,
     measure_bytes,
 )
-from discovery.state.config_entries import ConfigEntries, has_expected_index
+from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
 from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS, ConfigEntry, list_failover_changes
 from discovery.state.tables import Steps
 
@@ -40,6 +40,7 @@ _PERMISSIONS: Final = Limit(MAX_EXPANDED_BYTES, "bytes of Permissions when each 
 _COMMON_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when its Name and Meta are repeated for all Sources")
 _REPEATED_SERVICE: Final = Limit(32, 'Listeners for the same service or for "*"')
 _WILDCARD_BYTES: Final = Limit(16 << 10, 'bytes in the settings of the service "*"')
+_UPSTREAM_BYTES: Final = Limit(16 << 10, "bytes in UpstreamConfig.Defaults, which each upstream repeats")
 _PARENTS: Final = Limit(100, "Parents")
 _RULE_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when the Matches and Services of its Rules are combined with all Hostnames")
 _BINDINGS: Final = Limit(500_000, "combinations of Listeners with each other and with the Parents and Hostnames of routes")
@@ -66,6 +67,8 @@ def measure_entry(entry: ConfigEntry) -> Size:
             _REPEATED_SERVICE: max(Counter(fold(each["Name"]) for each in services).values(), default=0),
             _WILDCARD_BYTES: max((measure_bytes(each) for each in services if each["Name"] == WILDCARD), default=0),
         }
+    if kind == SERVICE_DEFAULTS:
+        return {_UPSTREAM_BYTES: measure_bytes((entry.get("UpstreamConfig") or {}).get("Defaults"))}
     if kind in ROUTE_KINDS:
         return {_PARENTS: len(entry.get("Parents") or ()), _RULE_BYTES: _measure_rules(entry)}
     return {}
