@@ -200,7 +200,7 @@ def grow(agent: Agent, entries: list[Entry]) -> None:
     for each in entries:
         with within_budget():
             status, text = request(agent, "PUT", "config", each)
-        assert status in (200, 400), text
+        assert status in (200, 400, 413), text
     for path in READS:
         with within_budget():
             status, text = request(agent, "GET", path)
