@@ -314,7 +314,10 @@ def test_token_cannot_use_the_queries_of_others(port: Port, monkeypatch: pytest.
                 # The queries of streams that arrive together start only after all have been admitted.
                 connection.wait(0.5 if batch < 3 else 0)
             connection.wait(1)
-        stream = resolve(port.token, "other")
+            for number in range(12):
+                resolve(token, f"single{number}")
+                connection.wait(0.2)
+        stream = resolve(port.token, "a", "b", "c", "d")
         connection.wait(1)
         assert stream not in connection.results
         assert connection.received_bytes[stream]
