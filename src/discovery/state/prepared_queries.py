@@ -116,7 +116,7 @@ class PreparedQueries:
         return self._topics.read(render(found, id_or_name, segment) if found and is_template(found) else found, QUERIES)
 
     def find(self, id_or_name: str) -> PreparedQuery | None:
-        """Find a query like `resolve`, but do not render it."""
+        """Find a query like `resolve`, but do not render it. Raises the same errors."""
         by_id = self.table.rows.get(fold(id_or_name))
         if by_id is not None:
             if is_template(by_id):
