@@ -104,7 +104,7 @@ def _define_messages(**messages: Mapping[int, str]) -> Mapping[str, typing.Any]:
                 type=scalars.get(kind, field.TYPE_MESSAGE),
                 type_name=None if kind in scalars else f".{kind}",
             )
-    return GetMessages([file])
+    return dict(GetMessages([file]))
 
 
 _MESSAGES: Final = _define_messages(

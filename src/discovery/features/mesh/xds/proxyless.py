@@ -330,9 +330,9 @@ class _Session:
     async def _update(self, token: str) -> None:
         try:
             errors = await self._read(token)
-        except _TooManyQueries as error:
+        except _TooManyQueries as refusal:
             self._queries.close()
-            raise GrpcError(Status.RESOURCE_EXHAUSTED, error.text) from None
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, refusal.text) from None
         names = self._subscriptions[LISTENERS].versions
         self._resolutions = {name: self._resolutions[name] for name in names if name in self._resolutions}
         if errors and not self._has_resources and errors.keys() == names.keys():
