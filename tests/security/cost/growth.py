@@ -81,9 +81,12 @@ def encode_json(document: Any) -> bytes:
 
 def _get(document: Any, path: Path) -> Any:
     for step in path:
-        if not document or not isinstance(document, list if isinstance(step, int) else dict):
+        if isinstance(document, dict):
+            document = document.get(step)
+        elif document and isinstance(document, list) and isinstance(step, int):
+            document = document[step]
+        else:
             return None
-        document = document[step] if isinstance(step, int) else document.get(step)
     return document
 
 
