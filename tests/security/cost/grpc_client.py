@@ -4,7 +4,7 @@ import gzip
 from collections import defaultdict
 from contextlib import suppress
 from itertools import count
-from typing import Final
+from typing import Final, cast
 
 import hpack
 
@@ -13,6 +13,7 @@ from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import DATA, END_HEADERS, HEAD_BYTES, HEADERS, MAX_31_BITS, encode_frame
 from discovery.wire.http2.headers import encode_header
 from tests.cluster.agents import Agent, current_back_end
+from tests.cluster.virtual_agents import VirtualBackEnd
 
 GRPC_PORT: Final = 8502
 SERVER_PORT: Final = 8300
@@ -26,7 +27,7 @@ class Connection:
         self.is_closed = False
         self.results: dict[int, tuple[Status, str]] = {}
         self.received_bytes: dict[int, int] = defaultdict(int)
-        self._socket = current_back_end().connect((agent.address, port), 10)
+        self._socket = cast(VirtualBackEnd, current_back_end()).connect((agent.address, port), 10)
         self._ids = count(1, 2)
         self._input = b""
         self._decoder = hpack.Decoder()
@@ -73,8 +74,8 @@ class Connection:
             self._input = self._input[end:]
             if kind == DATA:
                 self.received_bytes[stream] += len(payload)
-            elif kind == HEADERS and "grpc-status" in (headers := dict(self._decoder.decode(payload))):
-                self.results[stream] = Status(int(headers["grpc-status"])), headers.get("grpc-message", "")[:200]
+            elif kind == HEADERS and b"grpc-status" in (headers := dict(self._decoder.decode(payload, raw=True))):
+                self.results[stream] = Status(int(headers[b"grpc-status"])), headers.get(b"grpc-message", b"").decode()
 
     def _write(self, data: bytes) -> None:
         try:
