@@ -100,7 +100,7 @@ async def test_copy_that_leaves_removes_no_stopped_server(tmp_path: Path) -> Non
 async def test_tags_cannot_give_a_feature_to_an_older_server(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 2, **QUICK) as cluster:
         leader = await cluster.wait_for_reconciliation()
-        old = await cluster.add_node(**{CAPABILITIES_TAG: ""}).start()
+        old = await cluster.add_node(features="").start()
         await wait_until(lambda: leader.server.replica.configuration.get(old.id), "the server to be added")
         await old.stop(FAILED)
         old.tags = {}
@@ -123,6 +123,6 @@ async def test_older_server_counts_before_it_is_added(tmp_path: Path, describes_
             mock.patch.object(Server, "_handle_bootstrap_proposal", handle),
             mock.patch.object(leader.server.replica, "add_server", mock.AsyncMock(side_effect=lambda *_, **__: added.set())),
         ):
-            await cluster.add_node(**{CAPABILITIES_TAG: ""}).start()
+            await cluster.add_node(features="").start()
             await wait_until(added.is_set, "the attempt to add the server")
             assert not is_available(leader)
