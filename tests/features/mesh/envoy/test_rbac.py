@@ -3,6 +3,7 @@
 import itertools
 import re
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -92,6 +93,14 @@ def test_rules_decide_like_the_table_of_intentions(table: dict, default: bool, i
 
 
 similar_names = st.text("ab-.]^/%ä", min_size=1, max_size=3)
+
+
+@pytest.mark.parametrize(("default", "action", "count"), [(True, "deny", 400), (False, "allow", 4000)])
+def test_handshake_has_a_limit_for_the_names_of_callers(default: bool, action: str, count: int) -> None:
+    intentions = [to_intention(f"{number:0100}", "db", "", action) for number in range(count + 1)]
+    match_tcp_callers(intentions[1:], "a.consul", allows_by_default=default)
+    with pytest.raises(ValueError, match=f"expected at most {count * 100}"):
+        match_tcp_callers(intentions, "a.consul", allows_by_default=default)
 
 
 @settings(max_examples=200, deadline=None)

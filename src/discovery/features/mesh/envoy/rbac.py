@@ -20,6 +20,9 @@ from .values import Json
 
 DENY_ALL: Final[Json] = {"action": "ALLOW", "policies": {}}
 _ANY: Final[Json] = {"any": True}
+_MAX_ALLOWED_CHARACTERS: Final = 400_000
+_MAX_DENIED_CHARACTERS: Final = 40_000
+"""Envoy rejects a listener with a much larger expression, and that of a terminating gateway belongs to other services too."""
 
 
 def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool) -> Json:
@@ -36,11 +39,14 @@ def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_
 
 
 def match_tcp_callers(intentions: Iterable[Intention], trust_domain: str, *, allows_by_default: bool) -> Json:
-    """Return a matcher for the URIs of the services that may open a TCP connection to one destination."""
+    """Return a matcher for the URIs of the services that may open a TCP connection to one destination. Raises `ValueError`."""
     exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=False)
     if for_others and not exceptions:
         return match_services(trust_domain)
     endings = [service_uri_suffix(source).removeprefix("/") for source in exceptions]
+    action, limit = ("denied", _MAX_DENIED_CHARACTERS) if for_others else ("allowed", _MAX_ALLOWED_CHARACTERS)
+    if (size := sum(len(ending.partition("/")[2]) for ending in endings)) > limit:
+        raise ValueError(f"the names of its {action} TCP callers have {size} characters, expected at most {limit}; name fewer")
     # Without any name, this matches a URI that ends after the datacenter. The authority signs no such URI.
     pattern = _build_complement(endings) if for_others else f"(?:{'|'.join(map(re.escape, endings))})"
     return {"safe_regex": {"regex": f"{re.escape(service_uri_prefix(trust_domain))}[^/]+/{pattern}"}}
