@@ -113,11 +113,26 @@ def test_stream_waits_for_a_registration_with_many_upstreams(mesh: Mesh) -> None
         ("-gateway=ingress", "Pass -register"),
         ("-sidecar-for=web -admin-bind=a", "expected host:port"),
         ("-sidecar-for=web -bootstrap=false -envoy-binary=missing", "Install Envoy"),
+        ("-sidecar-for=web -envoy-version=1.9.0", "expected 1.37 or later"),
         ("", "No proxy ID specified"),
     ],
 )
 def test_command_explains_its_refusal(mesh: Mesh, capsys: pytest.CaptureFixture[str], flags: str, error: str) -> None:
     assert run_command(mesh, *flags.split()) == 1
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("version", "error"),
+    [("1.36.4", "Envoy 1.36.4 cannot hide"), ("1.37.0", "No proxy ID"), ("2.0.0-dev", "No proxy ID"), ("", "No proxy ID")],
+)
+def test_command_refuses_an_old_envoy(
+    mesh: Mesh, capsys: pytest.CaptureFixture[str], tmp_path: Path, version: str, error: str
+) -> None:
+    program = tmp_path / "envoy"
+    program.write_text(f"#!/bin/sh\necho $0 version: 0bad8280/{version}/Clean/RELEASE/BoringSSL")
+    program.chmod(0o700)
+    assert run_command(mesh, "-bootstrap=false", f"-envoy-binary={program}") == 1
     assert error in capsys.readouterr().err
 
 
