@@ -23,7 +23,7 @@ from .test_registrations import send
 
 pytestmark = [pytest.mark.processes("other programs"), needs("envoy")]
 
-EVIL, APP, DB, EXPOSED, SIDECAR = (new_port() for _ in range(5))
+EVIL, APP, DB, EXPOSED, SIDECAR, SHARED = (new_port() for _ in range(6))
 OWNER = """service_prefix "evil" { policy = "write" intentions = "write" }
     service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"""
 GATEWAY = "".join(f'service "{name}" {{ policy = "write" }}\n' for name in ("exit", "evil", "db"))
@@ -77,7 +77,8 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnedMesh]:
         mesh.write("terminating-gateway", "exit", Services=LINKED)
         for name in ("evil", "db"):
             add_external(mesh, name)
-        mesh.add_service("web", Upstreams=[mesh.upstream("evil", EVIL), mesh.upstream("evilapp", APP), mesh.upstream("db", DB)])
+        upstreams = [mesh.upstream("evil", EVIL), mesh.upstream("evilapp", APP), mesh.upstream("db", DB)]
+        mesh.add_service("web", Upstreams=[*upstreams, mesh.upstream("db", SHARED, Datacenter="dc1")])
         mesh.run_envoy("-sidecar-for=web", f"-token={mesh.create_token('web')}", f"-admin-bind=unix://{mesh.socket_file}", "--")
         mesh.register_sidecar()
         mesh.start_envoy("evilapp", "-proxy-id=evilapp-proxy", f"-token={mesh.owner}")
@@ -97,7 +98,7 @@ def assert_admin_is_read_only(mesh: Mesh, port: int) -> None:
     assert mesh.get(port, "/logging?level=info", "POST") == "403"
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+@pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("localhost", marks=pytest.mark.long)])
 def test_linked_instance_gets_no_secret_from_the_admin_interface(mesh: OwnedMesh, host: str) -> None:
     mesh.move_instance(host, mesh.gateway_admin_port)
     assert_admin_is_read_only(mesh, EVIL)
@@ -121,6 +122,7 @@ def test_check_gets_no_secret_from_the_admin_interface(mesh: OwnedMesh) -> None:
     assert "x-consul-token" not in results["dump"]["Output"]
 
 
+@pytest.mark.long
 def test_admin_interface_refuses_all_other_paths_unless_the_operator_opens_them(mesh: OwnedMesh) -> None:
     port = new_port()
     mesh.add_service("open")
@@ -135,6 +137,7 @@ def test_admin_interface_refuses_all_other_paths_unless_the_operator_opens_them(
         assert {mesh.get(usual, path, method) for method in ("GET", "POST")} == {"403"}, path
 
 
+@pytest.mark.long
 def test_gateway_connects_to_any_address_unless_the_link_verifies_it(mesh: OwnedMesh, tmp_path: Path) -> None:
     mesh.move_instance("127.0.0.1", mesh.find_port("db"))
     mesh.expect("db", EVIL)
@@ -147,11 +150,29 @@ def test_gateway_connects_to_any_address_unless_the_link_verifies_it(mesh: Owned
         mesh.write("terminating-gateway", "exit", Services=LINKED)
 
 
+@pytest.mark.long
 def test_sidecar_reaches_the_local_ports_of_its_machine(mesh: OwnedMesh) -> None:
     mesh.register_sidecar(LocalServiceAddress=mesh.agent.address, LocalServicePort=DB)
     mesh.expect("db", APP)
 
 
+@pytest.mark.long
+def test_sidecar_shares_the_port_of_another_on_its_machine(mesh: OwnedMesh) -> None:
+    mesh.expect("db", SHARED)
+    path = {"Path": "/ready", "LocalPathPort": mesh.gateway_admin_port, "ListenerPort": SHARED}
+    mesh.register_sidecar(Expose={"Paths": [path]})
+    mesh.expect("LIVE\n", SHARED, "/ready")
+
+
+@pytest.mark.long
+def test_sidecar_replaces_a_file_of_its_user_by_a_socket(mesh: OwnedMesh) -> None:
+    file = Path(mesh.socket_file).with_name("other")
+    file.touch()
+    mesh.register_sidecar(Upstreams=[{"DestinationName": "evil", "LocalBindSocketPath": str(file)}])
+    until(file.is_socket, "the socket")
+
+
+@pytest.mark.long
 def test_resolver_sends_callers_only_where_the_intentions_allow_them(mesh: OwnedMesh) -> None:
     mesh.move_instance("127.0.0.1", 1)
     mesh.put("config", {"Kind": "service-resolver", "Name": "evil", "Redirect": {"Service": "db"}})
