@@ -34,6 +34,12 @@ def test_default_for_intentions_overrides_the_default_policy(policy: str, expect
     assert list(map(AccessOptions(default_intention_policy=policy).connects_by_default, authorizers)) == expected
 
 
+@pytest.mark.parametrize(("policy", "expected"), [("", False), ("allow", True), ("deny", False)])
+def test_only_its_own_setting_lets_an_agent_allow_what_servers_deny(policy: str, expected: bool) -> None:
+    options, authorizer = AccessOptions(default_intention_policy=policy), Authorizer([], allow_by_default=True, key="")
+    assert options.connects_by_default(authorizer, is_denied_by_servers=True) is expected
+
+
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({}, False), ({"enabled": True}, False), ({"report_only": True}, False), ({"enabled": True, "report_only": True}, True)],

@@ -76,11 +76,13 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Whether permissions end when they cannot be confirmed within `cache_ttl`."""
         return self.down_policy == "deny" and not self.report_only
 
-    def connects_by_default(self, authorizer: Authorizer) -> bool:
+    def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool = False) -> bool:
         """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's.
 
         Without ACLs, and in an outage with the down policy `allow`, it allows everything. That must not open the mesh.
+        Nor must an agent that lacks the setting with which the servers deny.
         """
         if self.default_intention_policy:
             return self.default_intention_policy == "allow"
-        return authorizer.connects_by_default and (self.allow_by_default or (self.enabled and self.report_only))
+        is_open = self.allow_by_default or (self.enabled and self.report_only)
+        return is_open and authorizer.connects_by_default and not is_denied_by_servers

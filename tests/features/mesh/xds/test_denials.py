@@ -3,6 +3,7 @@
 The TCP services `feed`, behind a sidecar, and `log`, behind a terminating gateway, send a greeting to each new connection.
 """
 
+import hashlib
 import socket
 import socketserver
 import ssl
@@ -51,9 +52,11 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
         for service in mesh.public_ports:
             mesh.start_envoy(service, f"-sidecar-for={service}")
         mesh.api("PUT", "agent/service/register", {"Name": "log", "Address": "127.0.0.1", "Port": port})
-        mesh.write("terminating-gateway", "exit", Services=[{"Name": "log"}])
+        mesh.api("PUT", "agent/service/register", {"Name": "other", "Address": "127.0.0.1", "Port": port})
+        mesh.write("terminating-gateway", "exit", Services=[{"Name": "log"}, {"Name": "other"}])
         address = f"-address={agent.address}:{mesh.public_ports.setdefault('log', new_port())}"
         mesh.start_envoy("log", "-gateway=terminating", "-register", "-service=exit", address)
+        mesh.public_ports["other"] = mesh.public_ports["log"]
         for admin_port in mesh.admin_ports.values():
             mesh.expect("LIVE\n", admin_port, "/ready")
         yield mesh
@@ -121,6 +124,37 @@ def test_many_exceptions_apply_and_spare_an_open_connection(mesh: Mesh, tmp_path
             assert allowed.is_greeted()
             connection.sendall(b"x")
             assert connection.recv(100) == b"x"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("others", "exception", "length"), [("allow", "deny", 20), ("deny", "allow", 200)])
+def test_too_many_exceptions_close_only_their_service_in_a_gateway(
+    mesh: Mesh, tmp_path: Path, others: str, exception: str, length: int
+) -> None:
+    """Names without common beginnings give the largest expression. 2,000 of these are the limit."""
+    names = [hashlib.shake_128(b"%d" % number).hexdigest(length // 2) for number in range(2000)]
+    source = "web" if others == "allow" else names[0]
+    log, other = (Caller(mesh, tmp_path, source, service, ssl.TLSVersion.TLSv1_3) for service in ("log", "other"))
+    with mesh.entry(INTENTIONS, "other", Sources=list_sources(others, exception, *names)):
+        until(other.is_greeted, "the permission")
+        names += [hashlib.shake_128(b"long%d" % number).hexdigest(100) for number in range(300 if others == "allow" else 1)]
+        mesh.write(INTENTIONS, "other", Sources=list_sources(others, exception, *names))
+        until(lambda: not other.is_greeted(), "the refusal")
+        with mesh.entry(INTENTIONS, "log", Sources=list_sources("allow", "deny")):
+            until(log.is_greeted, "the other service of the gateway")
+    assert f"TCP callers have {sum(map(len, names))} characters" in mesh.agent.log()
+
+
+def test_client_without_the_setting_denies_like_its_servers(mesh: Mesh, tmp_path: Path) -> None:
+    with run_agent(tmp_path, "client", f"-retry-join={mesh.agent.address}", "-grpc-port=8502") as agent, Mesh(agent) as client:
+        client.add_service("news", LocalServicePort=mesh.api("GET", "agent/service/log")["Port"])
+        client.enter_context(client.entry(INTENTIONS, "news", Sources=[{"Name": "web", "Action": "allow"}]))
+        client.start_envoy("news", "-sidecar-for=news")
+        allowed, denied = (Caller(client, tmp_path, name, "news", ssl.TLSVersion.TLSv1_3) for name in ("web", "shop"))
+        until(allowed.is_greeted, "the allowed caller")
+        assert not denied.is_greeted()
+        uri = service_uri(client.api("GET", "connect/ca/roots")["TrustDomain"], "dc1", "shop")
+        assert not client.api("POST", "agent/connect/authorize", {"Target": "news", "ClientCertURI": uri})["Authorized"]
 
 
 def test_default_policy_denies_without_acls(mesh: Mesh) -> None:

@@ -43,6 +43,8 @@ class Intentions(msgspec.Struct, frozen=True):
 
     matches: list[Intention]
     requires_jwt: bool = False
+    denies_by_default: bool = False
+    """Whether the servers deny connections that match none of them."""
 
 
 class Inputs(msgspec.Struct, frozen=True, kw_only=True):

@@ -247,7 +247,7 @@ async def authorize(context: RequestContext) -> Reply:
     reply: IndexedIntentionMatches = cached.reply
     decision = _find_decision(source, reply.matches[0] if reply.matches else [])
     if decision is None:
-        allowed = context.api.access.connects_by_default(identity.authorizer)
+        allowed = context.api.access.connects_by_default(identity.authorizer, is_denied_by_servers=reply.denies_by_default)
         decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
     return context.json_reply(decision, headers=cached.headers())
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.authorizer import ALLOW_ALL
 from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
@@ -253,7 +254,10 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
     result = await server.blocking_queries.run_request(
         request, lambda: server.store.feature(MeshState).intentions.match(match.type, services)
     )
-    return server.build_reply(schema.IndexedIntentionMatches, request, result.index or 1, matches=result.value)
+    denies = not server.options.access.connects_by_default(ALLOW_ALL)
+    return server.build_reply(
+        schema.IndexedIntentionMatches, request, result.index or 1, matches=result.value, denies_by_default=denies
+    )
 
 
 async def _check(server: ServerContext, request: schema.IntentionQueryRequest) -> schema.IntentionCheckResponse:

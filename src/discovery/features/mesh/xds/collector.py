@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.envoy import api_gateway, ingress
 from discovery.features.mesh.envoy.inputs import (
@@ -71,14 +72,14 @@ class Collector:
     """
 
     def __init__(
-        self, queries: QuerySet, caller: reads.Caller, authorizer: Authorizer, service: NodeService, *, allows_by_default: bool
+        self, queries: QuerySet, caller: reads.Caller, authorizer: Authorizer, service: NodeService, *, access: AccessOptions
     ) -> None:
         self._watch = queries.watch
         self._derive = queries.derive
         self._caller = caller
         self._authorizer = authorizer
         self._service = service
-        self._allows_by_default = allows_by_default
+        self._access = access
         self._name = get_service_name(service)
         self._pauses = Pauses()
         self._is_computing = False
@@ -143,6 +144,9 @@ class Collector:
         common = self._read_entry(*_PROXY_DEFAULTS)
         return {key: common if key == _PROXY_DEFAULTS else defaults.get(fold(key[1]), {}) for key in list_entry_names(service)}
 
+    def _allows_by_default(self, intentions: Intentions) -> bool:
+        return self._access.connects_by_default(self._authorizer, is_denied_by_servers=intentions.denies_by_default)
+
     def _to_inbound(self, config: Json | None, intentions: Intentions, *, allows_by_default: bool) -> Inbound:
         if intentions.requires_jwt or any(item.get("JWT") for match in intentions.matches for item in match.permissions or ()):
             self.problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
@@ -164,7 +168,7 @@ class Collector:
         if common is None or intentions is None:
             return None
         inbound = self._to_inbound(
-            common.proxy.config, intentions, allows_by_default=self._allows_by_default and not query.is_refused
+            common.proxy.config, intentions, allows_by_default=self._allows_by_default(intentions) and not query.is_refused
         )
         if common.refusals:
             return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=[]))
@@ -175,10 +179,10 @@ class Collector:
             elif not (is_transparent and _is_local_service(upstream, common.datacenter)):
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: it needs a LocalBindPort")
         upstreams = await self._collect_upstreams(explicit, common)
-        transparent = await self._collect_transparent(common) if is_transparent else None
+        transparent = await self._collect_transparent(common, intentions) if is_transparent else None
         return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=upstreams, transparent=transparent))
 
-    async def _collect_transparent(self, common: Inputs) -> list[TransparentUpstream] | None:
+    async def _collect_transparent(self, common: Inputs, intentions: Intentions) -> list[TransparentUpstream] | None:
         """Return the services that the intentions allow, or None while one is unknown: the listener would interrupt it."""
         was_complete, self.is_complete = self.is_complete, True
         services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
@@ -186,7 +190,7 @@ class Collector:
         defaults = self._read_entries(SERVICE_DEFAULTS)
         names = []
         if decisions is not None and self.is_complete:
-            for_others = decisions.get(WILDCARD, self._allows_by_default)
+            for_others = decisions.get(WILDCARD, self._allows_by_default(intentions))
             names = [
                 name for name in services if name not in (self._name, CONSUL_SERVICE) and decisions.get(fold(name), for_others)
             ]
@@ -385,7 +389,7 @@ class Collector:
                     self._is_computing = True
         if leaf is None or intentions is None:
             return None
-        inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default)
+        inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default(intentions))
         return LinkedService(name, link, leaf, inbound, resolver, endpoints, is_destination=bool(external))
 
     async def _collect_mesh_gateway(self) -> Build | None:

@@ -155,7 +155,7 @@ async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int
     matches = reply.matches[0] if reply.matches else []
     names = {intention.destination_name for intention in matches}
     entries = [(await read_entry(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
-    return reply.index, Intentions(matches, any(entry.get("JWT") for entry in entries))
+    return reply.index, Intentions(matches, any(entry.get("JWT") for entry in entries), reply.denies_by_default)
 
 
 async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:

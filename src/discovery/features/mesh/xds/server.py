@@ -250,8 +250,7 @@ class _Session:
 
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
-        allows = self._server.access.connects_by_default(identity.authorizer)
-        collector = Collector(self._queries, caller, identity.authorizer, self._service, allows_by_default=allows)
+        collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
         build = await collector.collect(self._server.dns().domain)
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
