@@ -126,3 +126,17 @@ def test_error_that_the_compiler_misses_because_of_equal_ids_is_accepted() -> No
     routes = [{"Destination": {"Service": "x.a"}}, {"Destination": {"Service": "a", "ServiceSubset": "x"}}]
     assert harness.apply(config_entry("service-router", "r", Routes=routes)) is True
     assert harness.expect_error(config_entry("service-router", "r", Routes=routes[1:])).endswith('a subset named "no"')
+
+
+def test_external_service_that_the_compiler_misses_because_of_equal_ids_is_accepted() -> None:
+    harness = StoreHarness()
+    harness.apply(config_entry("proxy-defaults", "global", Config={"protocol": "http"}))
+    harness.apply(config_entry("service-defaults", "x.a", Protocol="http", ExternalSNI="sni"))
+    harness.apply(config_entry("service-resolver", "a", Subsets={"x": {}}, Failover={"x": {"Datacenters": ["dc2"]}}))
+    harness.apply(config_entry("service-resolver", "b", Redirect={"Service": "x.a", "Datacenter": "dc2"}))
+    # An entry from a snapshot has not been validated.
+    resolver = {"Kind": "service-resolver", "Name": "x.a", "Subsets": {"y": {}}, "CreateIndex": 1, "ModifyIndex": 1}
+    harness.store.config_entries.load([resolver])
+    routes = [{"Destination": {"Service": "a", "ServiceSubset": "x"}}, {"Destination": {"Service": "b"}}]
+    assert harness.apply(config_entry("service-router", "r", Routes=routes)) is True
+    assert "has an external SNI" in harness.expect_error(config_entry("service-router", "r", Routes=routes[::-1]))

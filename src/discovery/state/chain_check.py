@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.model.config_entries import ServiceRoute
-from discovery.model.discovery_chain import ChainOverrides
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -26,12 +25,10 @@ from .discovery_chain import (
     HTTP_PROTOCOLS,
     MAX_SPLITS,
     MAX_SPLITTERS,
-    NO_TRUST_DOMAIN,
     SCOPE,
     ConfigEntry,
     FindEntry,
     Target,
-    compile_chain,
     find_next_target,
     find_protocol,
     list_failover_changes,
@@ -59,6 +56,8 @@ _TARGETS: Final = Limit(2500, "targets (each service or subset in Routes and Spl
 _BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when all Routes, Splits, Redirect and Failover are expanded")
 _STEPS_PER_CHAIN: Final = 5
 _BYTES_PER_STEP: Final = 500
+_MAX_STEPS_BY_ID: Final = 500_000
+"""Limit for the work of `_CheckerById` in one command. A change would make servers apply the same log differently."""
 
 
 def find_excess(size: Size, before: Size | None = None) -> str:
@@ -121,20 +120,22 @@ class ChainChecker:
         self._failovers: dict[tuple[str, str], tuple[int, int]] = {}
         self._splitters: dict[str, _Splitter] = {}
         self._has_dots = False
+        self._steps_by_id = 0
         # The rest belongs to one chain.
         self._service = self._protocol = ""
         self._visited: dict[str, _Splitter] = {}
         self._is_at_target = False
 
     def validate(self, service: str) -> None:
-        """Refuse a chain if and only if the compiler does."""
+        """Refuse a chain if the compiler does, or if it has an error and is too large to learn whether the compiler misses it."""
         try:
             self.measure(service)
-        except InvalidRequest:
-            # The compiler checks only the first target with an ID, and names with dots can give two targets the same one.
+        except InvalidRequest as error:
             if not (self._has_dots and self._is_at_target):
                 raise
-            compile_chain(self._find, service, self._datacenter, ChainOverrides(), NO_TRUST_DOMAIN)
+            checker = _CheckerById(self._find, self._datacenter, self._steps_by_id, error)
+            checker.measure(service)
+            self._steps_by_id = checker.steps
 
     def measure(self, service: str, protocol: str = "") -> Size:
         """Return the size of a chain. `protocol` overrides its own. Raises `InvalidRequest` if the chain is invalid."""
@@ -294,12 +295,56 @@ class ChainChecker:
         require_subset(target, entry)
         sni = (self._find("service-defaults", target.service) or {}).get("ExternalSNI")
         if sni:
-            was_at_target, self._is_at_target = self._is_at_target, True
-            validate_external_service(target.service, entry)
-            self._is_at_target = was_at_target
+            self._check_external(target.service, entry)
         if (name := fold(target.service)) not in self._setting_bytes:
             self._setting_bytes[name] = PART_BYTES + measure_bytes(
                 (target.service, self._protocol, sni, entry.get("LoadBalancer"))
             )
         size = self._setting_bytes[name] + measure_bytes((target.subset, (entry.get("Subsets") or {}).get(target.subset)))
         return _End(replace(target, datacenter=""), entry, size)
+
+    def _check_external(self, service: str, entry: ConfigEntry) -> None:
+        was_at_target, self._is_at_target = self._is_at_target, True
+        validate_external_service(service, entry)
+        self._is_at_target = was_at_target
+
+
+class _CheckerById(ChainChecker):
+    """Checker of one chain that misses the same errors as the compiler.
+
+    Names with dots can give two targets the same ID, and the compiler checks failover and external SNI only for the first.
+    Finding these targets takes a step for each failover target of each resolver. After too many steps, `error` is raised.
+    Only a leader of release 0.3.0 writes a command that needs this checker.
+    """
+
+    def __init__(self, find: FindEntry, datacenter: str, steps: int, error: InvalidRequest) -> None:
+        super().__init__(find, datacenter)
+        self.steps = steps
+        self._error = error
+        self._resolver_ids: set[str] = set()
+        self._target_ids: set[str] = set()
+
+    def _visit_failover(self, end: _End) -> tuple[int, int]:
+        target = replace(end.target, datacenter=end.target.datacenter or self._datacenter)
+        failovers = end.entry.get("Failover") or {}
+        failover = failovers.get(target.subset) or failovers.get("*")
+        if failover is not None and target.id not in self._resolver_ids:
+            for change in list_failover_changes(failover):
+                self._follow(target.with_changes(change))
+        self._resolver_ids.add(target.id)
+        return 0, 0
+
+    def _follow(self, target: Target) -> _End:
+        self.steps += 1
+        if self.steps > _MAX_STEPS_BY_ID:
+            raise self._error
+        end = super()._follow(target)
+        key = replace(end.target, datacenter=end.target.datacenter or target.datacenter).id
+        self.steps += len(key) // _BYTES_PER_STEP
+        if key not in self._target_ids and (self._find("service-defaults", end.target.service) or {}).get("ExternalSNI"):
+            validate_external_service(end.target.service, end.entry)
+        self._target_ids.add(key)
+        return end
+
+    def _check_external(self, service: str, entry: ConfigEntry) -> None:
+        """Leave the check to `_follow`, which knows the datacenter."""
