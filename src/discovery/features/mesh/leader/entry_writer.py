@@ -37,7 +37,7 @@ class EntryWriter:
 
     async def write(self, command: Change) -> Any:
         """Return the result of a normalized change. Raises `InvalidRequest` if it exceeds a limit, and the errors of a write."""
-        if isinstance(command, IntentionChange) and command.request.op != "upsert":
+        if isinstance(command, IntentionChange) and command.request.op == "delete":
             return await self._server.propose(command)
         is_intention = isinstance(command, IntentionChange) or command.request.kind == SERVICE_INTENTIONS
         lock = self._intention_lock if is_intention else self._entry_lock
@@ -73,10 +73,12 @@ def _check(store: StateStore, command: Change) -> Iterator[None]:
         yield from check_change(store.config_entries, command.request)
     elif (intention := command.request.intention) is not None:
         name = intention.destination_name
-        sources = {pair_key(each): each.permissions for each in store.feature(MeshState).intentions.list_to(name)}
-        changed = {**sources, pair_key(with_defaults(intention)): intention.permissions}
+        stored, key = store.feature(MeshState).intentions.list_to(name), pair_key(with_defaults(intention))
+        kept = [each for each in stored if pair_key(each) != key and not (each.id and each.id == intention.id)]
         entry = store.config_entries.find(SERVICE_INTENTIONS, name) or {"Name": name}
-        after, before = (measure_sources([*each.values()], entry) for each in (changed, sources))
+        after, before = (
+            measure_sources([each.permissions for each in sources], entry) for sources in ([*kept, intention], stored)
+        )
         require_limits(SERVICE_INTENTIONS, name, after, before)
 
 
