@@ -16,7 +16,9 @@ from discovery.features.mesh.state.entry_limits import measure_entry, require_li
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
+from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.naming import match_names
+from discovery.model.patterns import InvalidPattern, PatternBudget
 from discovery.model.proxy_values import check_entry
 
 from . import api_gateway
@@ -151,15 +153,32 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
         _validate_failover(entry, subset, failover, names)
     for field, timeout in (("ConnectTimeout", entry.connect_timeout), ("RequestTimeout", entry.request_timeout)):
         require(timeout is None or timeout >= 0, f"Bad {field} '{timeout}', must be >= 0")
-    _limit_filters([len(subset.filter) for subset in subsets.values()])
+    _limit_filters([subset.filter for subset in subsets.values()])
     return entry
 
 
-def _limit_filters(lengths: list[int]) -> None:
-    """Refuse long filters, because agents parse each one again whenever the instances of the service change."""
-    longest, total = max(lengths, default=0), sum(lengths)
+def _limit_filters(filters: list[str]) -> None:
+    """Refuse expensive filters, because agents compile each one again whenever the instances of the service change."""
+    longest, total = max(map(len, filters), default=0), sum(map(len, filters))
     require(longest <= _MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {_MAX_FILTER}")
     require(total <= _MAX_ALL_FILTERS, f"the Filters of all Subsets have {total} characters, and the limit is {_MAX_ALL_FILTERS}")
+    budget = PatternBudget()
+    for text in filters:
+        try:
+            for pattern in _list_patterns(parse_filter(text)) if "matches" in text else ():
+                budget.compile(pattern)
+        except FilterError:
+            # Consul stores a filter with a syntax error too. Agents compile none of its patterns, and warn about it.
+            continue
+        except InvalidPattern as error:
+            raise InvalidRequest(f"invalid Filter in Subsets: {error}") from None
+
+
+def _list_patterns(expression: Expression) -> list[str]:
+    if isinstance(expression, Comparison):
+        return [expression.value] if expression.operator.endswith("Matches") else []
+    parts = [expression.part] if isinstance(expression, Not) else expression.parts
+    return [pattern for part in parts for pattern in _list_patterns(part)]
 
 
 def _validate_subset(name: str) -> None:
