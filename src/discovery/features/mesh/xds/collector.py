@@ -74,6 +74,7 @@ class Collector:
     def __init__(
         self, queries: QuerySet, caller: reads.Caller, authorizer: Authorizer, service: NodeService, *, access: AccessOptions
     ) -> None:
+        self._queries = queries
         self._watch = queries.watch
         self._derive = queries.derive
         self._caller = caller
@@ -262,9 +263,17 @@ class Collector:
                 endpoints[key] = [each._replace(is_last_resort=True) for each in found]
         return Destination(chain, endpoints)
 
+    def _watch_endpoints(self, service: str, datacenter: str, subset: ResolverSubset) -> Query[list[Endpoint]]:
+        return reads.watch_if_known(
+            self._queries,
+            self._caller,
+            datacenter,
+            lambda: self._watch(reads.read_endpoints, self._caller, service, datacenter, subset),
+        )
+
     def _is_cut_off(self, target: ChainTarget) -> bool:
         """Return whether the datacenter of a target has no reachable server. Its last instances may or may not still run."""
-        error = self._watch(reads.read_endpoints, self._caller, target.service, target.datacenter, target.subset).error
+        error = self._watch_endpoints(target.service, target.datacenter, target.subset).error
         return error is not None and lacks_path(error)
 
     def _route_to(self, target: ChainTarget, *, has_choice: bool) -> list[Endpoint] | None:
@@ -293,7 +302,7 @@ class Collector:
         self, service: str, datacenter: str, subset: ResolverSubset, *, has_choice: bool
     ) -> list[Endpoint] | None:
         """Return the sidecars and terminating gateways of a service. `has_choice`: the caller has other targets too."""
-        query = self._watch(reads.read_endpoints, self._caller, service, datacenter, subset)
+        query = self._watch_endpoints(service, datacenter, subset)
         if query.value is None:
             # Without endpoints, Envoy would wait for them instead of using a failover target.
             return [] if datacenter != self._caller.datacenter and query.error else None

@@ -29,6 +29,7 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.dns.names import ServiceLookup, Zones, classify
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint
 from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources, get_timeout_margin
+from discovery.model.discovery_chain import ChainTarget
 from discovery.model.dns_name import parse_name
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.tasks import BackgroundTasks, Pauses
@@ -52,7 +53,7 @@ from .messages import (
     measure_names,
     measure_snapshot,
 )
-from .queries import QuerySet
+from .queries import Query, QuerySet
 from .server import RETENTION_SECONDS, SESSION_BYTES, THREAD, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
@@ -136,17 +137,14 @@ async def _resolve(
     chain = queries.watch(reads.read_chain, caller, lookup.service, reads.Overrides(lookup.datacenter)).get()
     if chain is None:
         return None
-    targets = {
-        key: queries.watch(
-            reads.read_instances,
-            caller,
-            replace(lookup, service=target.service, datacenter=target.datacenter),
-            target.subset,
-            rules,
+
+    def watch_instances(target: ChainTarget) -> Query[list[Endpoint]]:
+        own = replace(lookup, service=target.service, datacenter=target.datacenter)
+        return reads.watch_if_known(
+            queries, caller, target.datacenter, lambda: queries.watch(reads.read_instances, caller, own, target.subset, rules)
         )
-        for key, target in chain.targets.items()
-        if not target.peer
-    }
+
+    targets = {key: watch_instances(target) for key, target in chain.targets.items() if not target.peer}
     endpoints: dict[str, list[Endpoint] | None] = {key: targets[key].value if key in targets else [] for key in chain.targets}
     primaries = [targets.get(node.resolver.target) for node in chain.nodes.values() if node.resolver]
     # A failover target must not get calls only because it has replied first.

@@ -5,8 +5,8 @@ Their values omit what proxies do not need, such as the output of checks, so tha
 
 import asyncio
 import logging
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
@@ -35,7 +35,7 @@ from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, Resolve
 from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NoPathToDatacenter, RequestFailed
 from discovery.model.filters.syntax import FilterError
 from discovery.model.gateway_services import select_without_sidecar
 from discovery.model.identifiers import fold
@@ -45,9 +45,11 @@ from discovery.tasks import in_batches
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.filtering import apply_filter
 
-from .queries import QuerySet
+from .queries import Query, QuerySet
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
+
+T = TypeVar("T")
 
 _WAIT_SECONDS: Final = 600
 _POLL_SECONDS: Final = 5.0
@@ -245,6 +247,29 @@ async def read_datacenters(index: int, caller: Caller) -> tuple[int, list[str]]:
         await asyncio.sleep(_POLL_SECONDS)
     names = await caller.delegate.call(methods.CATALOG_LIST_DATACENTERS, r.QueryOptions(**caller.build_options(0)))
     return 1, sorted(names)
+
+
+def watch_if_known(queries: QuerySet, caller: Caller, datacenter: str, watch: Callable[[], Query[T]]) -> Query[T]:
+    """Return the result of `watch` if the datacenter is known, and otherwise a shared query without a value.
+
+    A chain can have thousands of targets in datacenters that do not exist, and each query for one would fail and retry.
+    """
+    if datacenter == caller.datacenter:
+        return watch()
+    known: Query[Any] = queries.derive(_derive_known_datacenters, caller)
+    if known.value is None:
+        return known
+    return watch() if datacenter in known.value else queries.watch(_refuse_unknown_datacenter)
+
+
+async def _derive_known_datacenters(queries: QuerySet, previous: set[str] | None, caller: Caller) -> set[str] | None:
+    """Return the datacenters, including those that have disappeared, because proxies retain their last instances."""
+    names = queries.watch(read_datacenters, caller).get()
+    return None if names is None else {*names, *(previous or ())}
+
+
+async def _refuse_unknown_datacenter(_index: int) -> NoReturn:
+    raise NoPathToDatacenter
 
 
 async def read_instances(
