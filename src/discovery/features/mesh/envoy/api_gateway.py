@@ -4,6 +4,7 @@ A rule of an `http-route` becomes one route of a `service-router` for each of it
 number for a request, so routes for rising fractions of the requests divide them by weight. So each keeps its own filters.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final
@@ -15,6 +16,7 @@ from discovery.model.config_entries import RouteHTTP, ServiceRoute
 from discovery.model.discovery_chain import Chain, ChainRoute
 from discovery.model.duration import decode_duration
 from discovery.model.proxy_values import check_route
+from discovery.state.chain_check import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources
@@ -32,6 +34,7 @@ from .tls import build_gateway_tls, build_secrets
 from .values import HTTP_PROTOCOLS, Json, omit_unset
 
 _MILLION: Final = 10**6
+_SPLIT_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when its Splits and LoadBalancer are repeated for each match")
 
 
 def list_services(entry: Json) -> list[Json]:
@@ -78,14 +81,19 @@ def build_api_gateway(inputs: IngressInputs) -> Resources:
 
 def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chain]:
     """Add the clusters of all services. Return the chains of those that are usable."""
-    chains = {}
+    chains, uses = {}, _count_uses(inputs.entry)
+    pending = set(inputs.destinations)
     for service in list_services(inputs.entry):
         name = service["Name"]
-        if name in chains or name not in inputs.destinations:
+        if name not in pending:
             continue
+        pending.remove(name)
         limits = (inputs.entry.get("Defaults") or {}) | (service.get("Limits") or {})
         config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
         try:
+            # The owner of the service writes its chain, so a large one must close only that service.
+            if excess := find_excess({_SPLIT_BYTES: uses[name] * _measure_action(inputs.destinations[name].chain)}):
+                raise ValueError(f"it {excess}")
             resources.add(build_clusters(inputs.common, inputs.destinations[name], config))
             chains[name] = chain = inputs.destinations[name].chain
         except ValueError as error:
@@ -94,6 +102,29 @@ def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chai
             if chain.nodes[chain.start_node].routes:
                 resources.problems.append(f"the service-router of {name} has no effect here, add its rules to the http-route")
     return chains
+
+
+def _count_uses(gateway: Json) -> Counter[str]:
+    """Return the number of Envoy's HTTP routes that lead to each service."""
+    uses: Counter[str] = Counter()
+    for route in (route for listener in gateway.get("Listeners") or () for route in listener["Routes"]):
+        for rule in route.get("Rules") or ():
+            for service in rule.get("Services") or ():
+                uses[service["Name"]] += len(route["Hostnames"]) * len(rule.get("Matches") or [{}])
+    return uses
+
+
+def _find_first_node(chain: Chain) -> str:
+    """Return the splitter or resolver of the service itself. The last route of a router leads to it."""
+    router = chain.nodes[chain.start_node].routes
+    return router[-1].next_node if router else chain.start_node
+
+
+def _measure_action(chain: Chain) -> int:
+    """Return the bytes of a chain that each route to its service repeats."""
+    node = chain.nodes[_find_first_node(chain)]
+    splits = [(split.definition, chain.nodes[split.next_node].load_balancer) for split in node.splits or ()]
+    return len(splits) * PART_BYTES + measure_bytes([splits, node.load_balancer])
 
 
 def _add_chain(
@@ -212,11 +243,7 @@ def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains
             routes.append(_respond(own, 503))
             continue
         definition = msgspec.convert(_convert_rule(rule, match, service), ServiceRoute, dec_hook=decode_duration)
-        # The last route of a router leads to the splitter or resolver of the service itself.
-        router = chain.nodes[chain.start_node].routes
-        route = build_route(
-            chain, ChainRoute(definition=definition, next_node=router[-1].next_node if router else chain.start_node)
-        )
+        route = build_route(chain, ChainRoute(definition=definition, next_node=_find_first_node(chain)))
         if len(services) > 1 and (splits := route["route"].get("weighted_clusters", {}).get("clusters")):
             # A splitter uses the same random number. Its choice is independent only if its total shares no factor with a million.
             for split in splits:
