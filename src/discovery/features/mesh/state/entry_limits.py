@@ -5,7 +5,7 @@ store can have entries above a limit. Readers refuse to expand these, and a chan
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
@@ -24,7 +24,7 @@ from discovery.state.chain_check import (
     measure_bytes,
 )
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
-from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS, ConfigEntry, list_failover_changes
+from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS, ConfigEntry, list_failover_changes, related_services
 from discovery.state.tables import Steps
 
 GATEWAY: Final = "api-gateway"
@@ -170,23 +170,48 @@ def _check_chains(entries: ConfigEntries, key: tuple[str, str], new: ConfigEntry
     validated, expanded = len(services), set()
     if new is not None and key[0] in CHAIN_KINDS:
         services.append(new["Name"])
-    measured: set[str] = set()
+    costs: Counter[str] = Counter()
+    must_pass = False
     for position, service in enumerate(services):
-        if service in measured:
+        if service in costs:
             continue
-        measured.add(service)
+        steps = after.steps + before.steps
         size = after.measure(service) if position < validated else _measure_chain(after, service)
         if find_excess(size):
             require_limits("discovery chain", service, size, _measure_chain(before, service))
-        if max(after.steps, before.steps) > MAX_STEPS:
-            raise InvalidRequest(
-                f"the chains that use this entry have more than {MAX_STEPS} Routes, Splits, Redirect and Failover targets "
-                "together; first delete or shrink routers, splitters and resolvers that lead to it"
-            )
+        costs[service] = after.steps + before.steps - steps
+        if max(after.steps, before.steps) > MAX_STEPS and not must_pass:
+            # Stored entries that lead to each other could otherwise never be deleted, because none can go first.
+            must_pass = new is None and key[0] in CHAIN_KINDS and (yield from _leads_to_all_referrers(entries, key[1]))
+            if not must_pass:
+                raise InvalidRequest(
+                    f"the chains that use this entry have more than {MAX_STEPS} Routes, Splits, Redirect and Failover targets "
+                    f'together; first delete or shrink some, such as the discovery chain "{max(costs, key=costs.__getitem__)}"'
+                )
         if fold(service) not in expanded:
             expanded.add(fold(service))
             services += entries.list_referrers(service)
         yield
+
+
+def _leads_to_all_referrers(entries: ConfigEntries, service: str) -> Steps[bool]:
+    """Return whether a service leads to each service that leads to it, also through others."""
+
+    def list_related(name: str) -> list[str]:
+        return [each for kind in CHAIN_KINDS if (entry := entries.find(kind, name)) for each in related_services(entry)]
+
+    referrers = yield from _list_reachable(service, entries.list_referrers)
+    return referrers <= (yield from _list_reachable(service, list_related))
+
+
+def _list_reachable(start: str, list_next: Callable[[str], list[str]]) -> Steps[set[str]]:
+    found, pending = {start}, [start]
+    while pending:
+        further = set(map(fold, list_next(pending.pop()))) - found
+        found |= further
+        pending += further
+        yield
+    return found
 
 
 def find_oversized(rows: _Rows, datacenter: str) -> Iterator[tuple[str, str, str]]:
