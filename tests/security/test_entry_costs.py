@@ -273,6 +273,67 @@ def test_check_of_many_chains_is_limited(tmp_path: Path) -> None:
         write(agent, resolver())
 
 
+def test_stored_routers_that_lead_to_each_other_can_be_deleted(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.state.entry_limits.MAX_STEPS", 100):
+        with without_limits():
+            write(agent, HTTP, *(router(to_services(4) * 15, name) for name in names(4)))
+        for name in names(4):
+            agent.http("DELETE", f"/v1/config/service-router/{name}")
+
+
+def test_owner_blocks_changes_that_its_chains_use_but_no_denial(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        routes = [{"Service": "web"}, *to_services(2498)]
+        write(agent, HTTP, router(routes, "evil"))
+        assert 'discovery chain "evil" has 2501 targets' in request(agent, "PUT", "config", resolver(Failover=failover(1)))[1]
+        write(agent, entry("service-defaults", Protocol="http", MutualTLSMode="strict"))
+        with patch("discovery.features.mesh.state.entry_limits.MAX_STEPS", 100):
+            assert 'such as the discovery chain "evil"' in request(agent, "PUT", "config", HTTP)[1]
+            write(agent, entry("service-intentions", Sources=[{"Name": "evil", "Action": "deny"}]))
+            agent.http("DELETE", "/v1/config/service-router/evil")
+            write(agent, HTTP, resolver(Failover=failover(1)))
+
+
+def test_logged_entry_with_dots_and_an_error_causes_limited_work(tmp_path: Path) -> None:
+    with (
+        run_agent(tmp_path, "s1", "-dev") as agent,
+        without_limits(),
+        patch("discovery.state.chain_check._MAX_STEPS_BY_ID", 5000, create=True),
+    ):
+        write(agent, HTTP, resolver(Subsets=subsets(500), Failover=failover(800)))
+        # The chain of `a.b` itself does not use this subset, so its invalid failover is stored.
+        write(agent, resolver("a.b", Subsets=subsets(1), Failover={"s0": {"Service": "c", "ServiceSubset": "missing"}}))
+        with within_budget():
+            status, text = request(agent, "PUT", "config", router([*to_subsets(500), {"Service": "a.b", "ServiceSubset": "s0"}]))
+        assert status == 400
+        assert "does not have a subset" in text
+
+
+def test_patterns_of_all_subsets_share_one_limit(tmp_path: Path) -> None:
+    def filtered(pattern: str, count: int) -> Entry:
+        return resolver(Subsets={name: {"Filter": f"not Service.ID matches `{pattern}{name}`"} for name in names(count)})
+
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, filtered(r"^v[0-9]+\.", 200), filtered(r"\pL{5}", 1))
+        status, text = request(agent, "PUT", "config", filtered(r"\pL{5}", 20))
+        assert status == 400
+        assert "Filter in Subsets: the regular expressions are too large together" in text
+
+
+def test_intentions_with_ids_count_as_sources(tmp_path: Path) -> None:
+    def body(source: str, destination: str = "web") -> Entry:
+        return {"SourceName": source, "DestinationName": destination, "Action": "deny"}
+
+    with run_agent(tmp_path, "s1", "-dev") as agent:
+        write(agent, intentions(4999))
+        last, other = (agent.http("POST", "/v1/connect/intentions", body("a", name))["ID"] for name in ("web", "db"))
+        for method, path in (("POST", ""), ("PUT", f"/{other}")):
+            status, text = request(agent, method, f"connect/intentions{path}", body("b"))
+            assert status == 400
+            assert "has 5001 Sources, expected at most 5000" in text
+        agent.http("PUT", f"/v1/connect/intentions/{last}", body("b"))
+
+
 def test_single_intentions_cannot_grow_an_entry_above_its_limit(tmp_path: Path) -> None:
     with run_agent(tmp_path, "s1", "-dev") as agent:
         write(agent, HTTP)
