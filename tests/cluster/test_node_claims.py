@@ -116,3 +116,10 @@ def test_agent_needs_no_token_to_return_at_its_address(site: Site, name: str, no
     site.start(name, node_id, has_token=False, address=original.address)
     expected = {"s1": site.read_node("s1")["Node"]["ID"], name: node_id}
     until(lambda: {each["Node"]: each["ID"] for each in site.server.http("GET", "/v1/catalog/nodes")} == expected, "the new node")
+
+
+def test_agent_changes_letter_case_at_its_address(site: Site) -> None:
+    original = site.start("c1", OLD_ID, has_token=True, service="pay")
+    site.wait_for_instance("pay", original, OLD_ID)
+    site.fail(original)
+    site.wait_for_instance("pay", site.start("C1", OLD_ID, has_token=True, service="pay", address=original.address), OLD_ID)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from discovery.model.errors import InvalidRequest
 from discovery.server.leader import reconcile
-from tests.server.rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host, wait_until
 
 VICTIM = client_member("victim", node_id=node_id(50), address="10.0.0.1")
 OTHER_ADDRESS = "127.0.22.251"
@@ -86,6 +86,32 @@ async def test_services_do_not_return_at_the_address_of_a_copy(tmp_path: Path) -
         await only.register_as_agent(VICTIM, "pay")
         await only.server.duties._reconciler.reconcile_all()
         assert [each.address for each in only.server.store.catalog_reads.service_nodes("pay").value] == [VICTIM.address]
+
+
+async def test_gossip_does_not_change_the_letter_case_of_a_registered_node(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.register_as_agent(VICTIM, "pay")
+        await only.server.duties._reconciler.reconcile_member(replace(VICTIM, name="VICTIM"))
+        assert [each.node for each in only.server.store.catalog_reads.service_nodes("pay").value] == [VICTIM.name]
+
+
+async def test_services_do_not_return_on_a_node_in_another_letter_case(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.register_as_agent(replace(VICTIM, name="VICTIM", address=OTHER_ADDRESS))
+        with pytest.raises(InvalidRequest, match="Register the node first"):
+            await only.register_as_agent(VICTIM, "pay", with_node=False)
+
+
+async def test_node_of_a_server_follows_its_replies_without_a_new_registration(tmp_path: Path) -> None:
+    """The server has lost its agent token with the restart."""
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, moving = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        await leader.register_as_agent(moving.member())
+        await moving.restart(unused_host())
+        reads = leader.server.store.catalog_reads
+        await wait_until(lambda: moving.host in {each.address for each in reads.service_nodes("consul").value}, "the new address")
 
 
 async def test_member_may_spell_its_ipv6_address_differently(tmp_path: Path) -> None:

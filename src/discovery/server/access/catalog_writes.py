@@ -9,7 +9,7 @@ from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import SERF_CHECK_ID, HealthCheck, Node
+from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID, HealthCheck, Node
 from discovery.model.server_members import ALIVE, id_of
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
@@ -104,9 +104,12 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
 def _is_renamed(call: Call, node: Node, name: str) -> bool:
     """Return whether gossip reports that the agent of a node has returned under a free name. Its token may cover only that name.
 
-    This permits no more than a false report that the agent has left.
+    This permits no more than a false report that the agent has left: the node loses its services. Such a report has no effect on
+    a running server, so the leader alone renames servers.
     """
     catalog = call.store.catalog
+    if not isinstance(call.request, r.RegisterRequest) or catalog.find_service(node.node, CONSUL_SERVICE) is not None:
+        return False
     if catalog.find_node(name) not in (None, node) or catalog.find_check(node.node, SERF_CHECK_ID) is None:
         return False
     names = {member.name for member in call.members() if member.status == ALIVE and id_of(member) == node.id.lower()}

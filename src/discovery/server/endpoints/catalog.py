@@ -35,7 +35,7 @@ from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, 
 from discovery.model.service_rules import GATEWAYS
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
-from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
+from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
@@ -208,6 +208,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
     _require_own_node(server.store, request)
+    await _remove_other_spelling(server, request)
     if not server.store.is_registered(command.request):
         for session in _list_replaced_sessions(server.store, request):
             await server.propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))))
@@ -218,16 +219,28 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
-    """Refuse to add an agent's services to a node that only gossip has placed at another address. Raises `InvalidRequest`.
+    """Refuse to add an agent's services to a node that another one has placed at another address. Raises `InvalidRequest`.
 
-    After a false report that the agent has left, any member can take its name. The error makes the agent register its node again.
+    After a false report that the agent has left, any member can take its name, and so can a token for that name in another letter
+    case. The error makes the agent register its node again.
     """
     node = store.catalog.find_node(request.node)
     if node is None or not request.skip_node_update or request.address in ("", node.address):
         return
     is_from_gossip = not is_registered_by_agent(node.meta) and store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
-    if is_from_gossip and is_registered_by_agent(request.node_meta) and normalize_host(request.address) != node.address:
+    is_foreign = is_from_gossip or node.node != request.node
+    if is_foreign and is_registered_by_agent(request.node_meta) and normalize_host(request.address) != node.address:
         raise InvalidRequest(f'Node "{request.node}" has another address than its agent. Register the node first.')
+
+
+async def _remove_other_spelling(server: ServerContext, request: r.RegisterRequest) -> None:
+    """Deregister a node whose letter case changes with a token for only the new spelling, which must not get its services."""
+    node = server.store.catalog.find_node(request.node)
+    if node is None or node.node == request.node or request.skip_node_update:
+        return
+    identity = await server.identities.resolve(request.token)
+    if not identity.authorizer.allows(NODE, WRITE, node.node):
+        await server.propose(c.Deregister(r.DeregisterRequest(datacenter=request.datacenter, node=node.node)))
 
 
 def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> list[Session]:

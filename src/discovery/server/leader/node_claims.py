@@ -7,8 +7,9 @@ depends on who has written the node:
 | node | written by | a member may claim it |
 |---|---|---|
 | external | a caller of the catalog API; it has no check `serfHealth` | never |
-| registered | its agent, which adds the metadata `AGENT_META_KEY` | only at the address that the agent has registered |
+| registered | its agent, which adds the metadata `AGENT_META_KEY` | only at the registered address and letter case |
 | unregistered | only the leader, because its agent has no token for it | at any address, or such an agent could not move |
+| of a server that replies in Raft | its agent or the leader | only at the address of these replies |
 
 An agent that restarts at a new address therefore moves its node itself:
 
@@ -24,7 +25,7 @@ It would not be enough to protect the nodes of live members, because a false rep
 
 from collections.abc import Callable, Iterable
 
-from discovery.model.identifiers import Address, ServerId, normalize_host
+from discovery.model.identifiers import Address, ServerId, fold, normalize_host
 from discovery.model.records import SERF_CHECK_ID, Node, is_registered_by_agent
 from discovery.model.server_members import ALIVE, Member, id_of, parse_server
 from discovery.state.store import StateStore
@@ -58,15 +59,22 @@ class NodeClaims:
             if server is None or (server.id, server.host, server.port) != (node.id, normalize_host(host), int(port)):
                 return False
         is_registered = is_registered_by_agent(node.meta)
-        # If a caller of the catalog API changes only the address, the agent does not notice, and the leader has to restore it.
-        addresses = (node.address, (node.tagged_addresses or {}).get("lan", ""))
-        if is_registered and member.address not in map(normalize_host, addresses):
+        if address is None and is_registered and not _matches_registration(member, node):
             return False
         if node.node == member.name:
             return True
         owner = next((each for each in self._members() if each.name == node.node and each.status == ALIVE), None)
         # After a quick restart under a new name, gossip lists the old name as alive for a few more seconds.
         return owner is None or (not is_registered and _locate(owner) == _locate(member))
+
+
+def _matches_registration(member: Member, node: Node) -> bool:
+    """Return whether a member can have a registered node without redirecting its services."""
+    if node.node != member.name and fold(node.node) == fold(member.name) and node.id.lower() in ("", id_of(member)):
+        # The node would keep its services, and a token for the new spelling could then move it.
+        return False
+    # If a caller of the catalog API changes only the address, the agent does not notice, and the leader has to restore it.
+    return member.address in map(normalize_host, (node.address, (node.tagged_addresses or {}).get("lan", "")))
 
 
 def _locate(member: Member) -> tuple[str, str, int]:
