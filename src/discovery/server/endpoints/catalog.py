@@ -219,7 +219,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
-    """Refuse to add an agent's services to a node that another one has placed at another address. Raises `InvalidRequest`.
+    """Refuse to add an agent's services to a node that has its name, but not its address. Raises `InvalidRequest`.
 
     After a false report that the agent has left, any member can take its name, and so can a token for that name in another letter
     case. The error makes the agent register its node again.
