@@ -10,11 +10,13 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import CONSUL_SERVICE, is_reserved
+from discovery.model.sizes import describe_excess
 from discovery.telemetry import fields
 
 from .definitions import (
     FILE,
     assign_check_id,
+    create_node_service,
     find_port,
     list_service_checks,
     require_scripts_allowed,
@@ -160,8 +162,21 @@ def prepare_file_definitions(
     known = FoldedDict((key, None) for key in (*prepared, *(key for key, entry in registered.items() if entry.source != FILE)))
     specs = [check for service in prepared.values() for check in service.checks]
     specs += [prepare_file_check(check, settings, known) for check in checks]
+    _warn_of_excess(prepared.values(), specs)
     others = FoldedDict((key, entry) for key, entry in registered_checks.items() if entry.source != FILE)
     return FileDefinitions(prepared, _assign_unique_ids(specs, others))
+
+
+def _warn_of_excess(services: Iterable[PreparedService], checks: Iterable[CheckSpec]) -> None:
+    """Name the definitions above a limit. An error would keep the agent from starting after an upgrade."""
+    records: list[tuple[str, str, msgspec.Struct]] = [("check", check.check_id, check) for check in checks]
+    records += (("service", service.service_id, create_node_service(service.spec)) for service in services)
+    for kind, name, record in records:
+        if excess := describe_excess(record):
+            _log.warning(
+                "definition in a configuration file is above a limit, so the servers may refuse it; shorten the field",
+                extra=fields(kind=kind, id=name[:200], problem=excess),
+            )
 
 
 def _assign_unique_ids(specs: list[CheckSpec], others: Mapping[str, CheckEntry]) -> FoldedDict[CheckSpec]:

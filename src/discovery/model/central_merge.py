@@ -4,7 +4,7 @@ Source: Consul documentation, "service defaults" and "proxy defaults".
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -36,6 +36,12 @@ def list_entry_names(service: NodeService) -> set[EntryName]:
     return {_PROXY_DEFAULTS, *((_SERVICE_DEFAULTS, name) for name in (_get_name(service), *upstreams))}
 
 
+def list_overrides(service: NodeService, entries: Mapping[EntryName, Entry]) -> Sequence[Entry]:
+    """Return the settings for single upstreams in which `merge_defaults` searches."""
+    settings = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    return settings.get("Overrides") or () if service.proxy.upstreams else ()
+
+
 def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> Proxy:
     """Return the effective settings of a proxy. An entry that does not exist is empty in `entries`."""
     common, own = entries[_PROXY_DEFAULTS], entries[_SERVICE_DEFAULTS, _get_name(service)]
@@ -47,9 +53,11 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     proxy = msgspec.convert(merged, Proxy)
     config = _merge_configs(common.get("Config") or {}, _to_config(_select(own, _CONFIG_FIELDS)), service.proxy.config or {})
     overrides: dict[tuple[str, str], Entry] = {}
-    for each in (own.get("UpstreamConfig") or {}).get("Overrides") or () if service.proxy.upstreams else ():
-        key = (each["Name"], each.get("Peer", ""))
-        overrides[key] = _overlay(overrides.get(key, {}), each)
+    names = {upstream.destination_name for upstream in service.proxy.upstreams or ()}
+    for each in list_overrides(service, entries):
+        if each["Name"] in names:
+            key = (each["Name"], each.get("Peer", ""))
+            overrides[key] = _overlay(overrides.get(key, {}), each)
     upstreams = [_merge_upstream(each, service, proxy.mesh_gateway, entries, overrides) for each in service.proxy.upstreams or ()]
     return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
 

@@ -21,6 +21,8 @@ MAX_ITEMS: Final = 4096
 """Elements of a list or map."""
 MAX_JOINED_TEXT: Final = 131_072
 """Characters of all texts in one list or map, such as the tags of a service."""
+MAX_REPEATED_BYTES: Final = 32 << 20
+"""Bytes of the copies that one request causes, such as those of a node in each of its instances."""
 
 _TEXT_LIMITS: Final = {
     # An agent derives these from the ID or the name of a service.
@@ -41,7 +43,7 @@ _UNLIMITED: Final = frozenset({
     # Free texts that are only copied.
     "output", "notes", "reason", "error", "body", "description", "json_format", "text_format",
     # Texts and documents whose parsers have their own limits.
-    "filter", "rules", "config", "entry", "arguments", "sidecar_service", "permissions", "CaConfiguration.state",
+    "filter", "selector", "rules", "config", "entry", "arguments", "sidecar_service", "permissions", "CaConfiguration.state",
     # Lists that servers send, and that are only looked up.
     "accessor_ids", "policy_ids", "role_ids", "kept",
 })  # fmt: skip
@@ -72,8 +74,13 @@ def is_small(value: object) -> bool:
 
 def require_sizes(record: msgspec.Struct) -> None:
     """Raise `TooLarge` if a field of a record exceeds its limit."""
-    for excess in filter(None, find_excess(record)):
-        raise TooLarge(excess.error)
+    if error := describe_excess(record):
+        raise TooLarge(error)
+
+
+def describe_excess(record: msgspec.Struct) -> str:
+    """Return the error for the first field of a record that exceeds its limit, or an empty text."""
+    return "" if is_small(record) else next((excess.error for excess in find_excess(record) if excess), "")
 
 
 def find_excess(record: msgspec.Struct, max_text: int = MAX_TEXT, path: str = "") -> Iterator[Excess | None]:

@@ -8,16 +8,22 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.model.central_merge import Entry, EntryName, list_entry_names, merge_defaults
+from discovery.model.central_merge import Entry, EntryName, list_entry_names, list_overrides, merge_defaults
+from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.model.records import CheckServiceNode, NodeService, Proxy, ServiceNode
 from discovery.model.requests import NodeServiceList
+from discovery.model.sizes import MAX_REPEATED_BYTES, measure_bytes
 
 from .config_entries import ConfigEntries
 
 T = TypeVar("T")
 
 _INSTANCE_FIELDS: Final = {"destination_service_id": "", "local_service_address": "", "local_service_port": 0}
+_FREE_BYTES: Final = 4096
+"""Central settings of each instance that are not counted, so that usual ones can be read for any number of instances."""
+_OVERRIDE_BYTES: Final = 16
+"""Size that each override of an upstream counts for the search in it, even if the result does not contain it."""
 
 
 class CentralSettings:
@@ -26,7 +32,9 @@ class CentralSettings:
     def __init__(self, entries: ConfigEntries) -> None:
         self._entries = entries
         self._reads: dict[EntryName, QueryResult[Any]] = {}
-        self._merged: dict[tuple[str, str], Proxy] = {}
+        self._merged: dict[tuple[str, str], tuple[Proxy, int]] = {}
+        """Settings, and the number of bytes that the entries have added to them."""
+        self._repeated_bytes = 0
 
     def merge_health(self, result: QueryResult[list[CheckServiceNode]]) -> QueryResult[list[CheckServiceNode]]:
         return self._convert(result, lambda rows: [replace(row, service=self.merge(row.service)) for row in rows])
@@ -47,7 +55,10 @@ class CentralSettings:
         return QueryResult(max(read.index for read in reads), value, tuple(topic for read in reads for topic in read.topics))
 
     def merge(self, service: NodeService) -> NodeService:
-        """Return a proxy or gateway with its central settings, and other instances as they are."""
+        """Return a proxy or gateway with its central settings, and other instances as they are.
+
+        Raises `InvalidRequest` if the result repeats too much of the entries.
+        """
         if not service.kind:
             return service
         # The merge is slow, and the thousands of sidecars of a service usually differ only in fields that it does not read.
@@ -56,9 +67,23 @@ class CentralSettings:
         key = (service.service, repr(common))
         if key not in self._merged:
             entries = {name: self._read(name) for name in sorted(list_entry_names(service))}
-            self._merged[key] = merge_defaults(replace(service, proxy=common), entries)
-        return replace(service, proxy=replace(self._merged[key], **own))
+            merged = merge_defaults(replace(service, proxy=common), entries)
+            self._merged[key] = merged, _measure_proxy(merged) - measure_bytes(common)
+            self._repeated_bytes += _OVERRIDE_BYTES * len(list_overrides(service, entries))
+        merged, added_bytes = self._merged[key]
+        self._repeated_bytes += max(0, added_bytes - _FREE_BYTES)
+        if self._repeated_bytes > MAX_REPEATED_BYTES:
+            raise InvalidRequest(
+                f"the instances repeat more than {MAX_REPEATED_BYTES} bytes of proxy-defaults and service-defaults; "
+                "shrink these entries, or read the instances without merge-central-config"
+            )
+        return replace(service, proxy=replace(merged, **own))
 
     def _read(self, name: EntryName) -> Entry:
         read = self._reads[name] = self._entries.get(*name)
         return read.value or {}
+
+
+def _measure_proxy(proxy: Proxy) -> int:
+    """Return the encoded size. The upstreams share their settings in memory, so each is encoded on its own."""
+    return measure_bytes(replace(proxy, upstreams=None)) + sum(map(measure_bytes, proxy.upstreams or ()))

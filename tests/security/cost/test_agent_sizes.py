@@ -61,3 +61,13 @@ def test_agent_starts_with_a_stored_registration_above_a_limit(tmp_path: Path) -
         until(lambda: has_status("passing"), "the new status")
         agent.http("PUT", "/v1/agent/service/deregister/web")
         until(lambda: not agent.http("GET", "/v1/health/service/web"), "the deregistration")
+
+
+def test_agent_starts_and_names_a_definition_above_a_limit(tmp_path: Path) -> None:
+    definition = f'-hcl=service {{ name = "web" tags = ["{"a" * 5000}"] }}'
+    with running(Cluster(tmp_path, 1, flags=[definition])) as cluster:
+        (agent,) = cluster.servers
+        assert "web" in agent.http("GET", "/v1/agent/services")
+        (warning,) = (line for line in agent.log().splitlines() if "configuration file is above a limit" in line)
+        assert "id=web" in warning
+        assert "Field Tags" in warning

@@ -8,14 +8,15 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.features.mesh import schema as mesh
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.acl import PolicyBatchRequest
-from discovery.model.errors import TooLarge
-from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, QueryService, Session
+from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
 from tests.server.access.tokens import start_protected_cluster
-from tests.server.rig import Node, start_cluster
+from tests.server.rig import Node, start_cluster, wait_until
 
 from .counting import count_work
 
@@ -116,6 +117,92 @@ async def test_transaction_cannot_list_the_same_keys_many_times(server: Node) ->
     assert len(reply.results or ()) == 2
 
 
+async def test_transaction_cannot_return_a_large_object_many_times(server: Node) -> None:
+    large = "a" * 1_000_000
+    entry, check = DirEntry(key="k", value=large.encode()), HealthCheck(node="n1", check_id="c", service_id="web", output=large)
+    service = replace(WEB, proxy=Proxy(config={"a": large}))
+    get_key = r.TxnOp(kv=r.TxnKVOp("get", DirEntry(key="k")))
+    ops = [r.TxnOp(kv=r.TxnKVOp("set", entry)), *[get_key] * 100]
+    await assert_refused(server, methods.TXN_APPLY, r.TxnRequest(ops=ops), "same objects")
+    assert len((await server.call(methods.TXN_APPLY, r.TxnRequest(ops=ops[:10]))).results or ()) == 10
+    await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), ""))
+    get_check = r.TxnOp(check=r.TxnCheckOp("get", HealthCheck(node="N1", check_id="C")))
+    for op in (get_key, r.TxnOp(service=r.TxnServiceOp("get", "n1", WEB)), get_check):
+        await assert_refused(server, methods.TXN_READ, r.TxnReadRequest(ops=[op] * 100), "same objects")
+
+
+async def test_stored_data_of_a_node_is_not_counted_again(server: Node) -> None:
+    node = replace(NODE, node_meta={f"k{number}": "a" * 500 for number in range(64)})
+    check = HealthCheck(node="n1", check_id="c", status="passing", output=LONG)
+    await server.call(methods.CATALOG_REGISTER_MANY, register_instances(500))
+    await server.server.replica.propose(c.Register(replace(node, check=check), ""))
+    await server.call(methods.CATALOG_REGISTER, replace(node, check=replace(check, status="critical")))
+    reply = await server.call(methods.HEALTH_NODE_CHECKS, r.NodeSpecificRequest(node="n1"))
+    assert [each.status for each in reply.health_checks] == ["critical"]
+
+
+async def write_entry(server: Node, kind: str, name: str, **fields: Any) -> None:
+    request = r.ConfigEntryRequest(op="upsert", kind=kind, name=name, entry={"Kind": kind, "Name": name, **fields})
+    await server.call(mesh.CONFIG_ENTRY_APPLY, request)
+
+
+async def test_entry_cannot_be_multiplied_by_the_instances_of_a_read(server: Node) -> None:
+    proxy = replace(WEB, kind="connect-proxy", service="proxy", port=80, proxy=Proxy(destination_service_name="web"))
+    instances = [replace(NODE, service=replace(proxy, id=f"p{number}")) for number in range(400)]
+    await server.call(methods.CATALOG_REGISTER_MANY, r.RegisterManyRequest(registrations=instances))
+    lookup = r.ServiceSpecificRequest(service_name="proxy", merge_central_config=True)
+    await write_entry(server, "proxy-defaults", "global", Config={"a": "a" * 20_000})
+    assert len((await server.call(methods.HEALTH_SERVICE_NODES, lookup)).nodes) == 400
+    await write_entry(server, "proxy-defaults", "global", Config={"a": LONG})
+    reads: list[tuple[Any, Any]] = [
+        (methods.HEALTH_SERVICE_NODES, lookup),
+        (methods.CATALOG_SERVICE_NODES, lookup),
+        (methods.CATALOG_NODE_SERVICE_LIST, r.NodeSpecificRequest(node="n1", merge_central_config=True)),
+    ]
+    for method, request in reads:
+        with pytest.raises(InvalidRequest, match="without merge-central-config"):
+            await server.call(method, request)
+
+
+async def test_override_cannot_be_multiplied_by_upstreams(server: Node) -> None:
+    with pytest.raises(InvalidRequest, match="Overrides"):
+        await write_entry(server, "service-defaults", "web", UpstreamConfig={"Overrides": [{"Name": "db", "Protocol": LONG}]})
+
+
+async def test_intentions_are_not_multiplied_by_the_names_of_a_match(server: Node) -> None:
+    async def match(by: str, names: list[str]) -> list[int]:
+        query = mesh.IntentionQueryMatch(type=by, entries=[mesh.IntentionMatchEntry("default", name) for name in names])
+        return list(map(len, (await server.call(mesh.INTENTION_MATCH, mesh.IntentionQueryRequest(match=query))).matches))
+
+    sources = [{"Name": name, "Action": "allow"} for name in ("*", *(f"s{number}" for number in range(499)))]
+    await write_entry(server, "service-intentions", "web", Sources=sources)
+    with count_work(200_000) as work:
+        assert await match("source", [f"s{number}" for number in range(256)]) == [2] * 256
+        assert await match("destination", ["web", "db", "WEB"]) == [500, 0, 500]
+    assert work.interrupted_at == ""
+    with pytest.raises(InvalidRequest, match="fewer names"):
+        await match("destination", ["web"] * 256)
+
+
+async def test_filters_of_an_event_stream_are_not_multiplied_by_changes(server: Node) -> None:
+    """Count the work of the read that `/v1/events/stream` repeats after each change."""
+    index = server.server.store.index
+    await server.call(methods.CATALOG_REGISTER_MANY, register_instances(500))
+
+    async def count_calls(request: r.ChangesRequest) -> int:
+        with count_work() as work:
+            await server.call(methods.INTERNAL_CHANGES, replace(request, min_query_index=index, max_query_time=1))
+        return work.calls
+
+    for request in (
+        r.ChangesRequest(kinds=["key"] * 4096),
+        r.ChangesRequest(node="É" * 60_000),
+        r.ChangesRequest(service="É" * 60_000),
+        r.ChangesRequest(kinds=["key"], key_prefix="a/" * 30_000),
+    ):
+        assert await count_calls(request) < 100_000
+
+
 async def test_repeated_id_returns_its_policy_once(tmp_path: Path) -> None:
     async with start_protected_cluster(tmp_path) as (cluster, tokens):
         token = await tokens.grant("narrow", "key:read:a")
@@ -123,12 +210,21 @@ async def test_repeated_id_returns_its_policy_once(tmp_path: Path) -> None:
         assert len(reply.policies or ()) == 1
 
 
-async def test_stored_instance_above_the_limits_can_be_updated_and_deleted(server: Node) -> None:
+async def test_stored_instance_above_the_limits_is_named_updated_and_deleted(
+    server: Node, caplog: pytest.LogCaptureFixture
+) -> None:
     service = replace(WEB, id=LONG, tags=[str(number) for number in range(5000)])
     check = HealthCheck(node="n1", check_id=LONG, service_id=LONG, service_tags=service.tags, status="passing")
     await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), ""))
     await server.restart()
     await server.cluster.leader()
+
+    def list_problems() -> list[str]:
+        return [str(vars(record)) for record in caplog.records if "stored registration is above a limit" in record.getMessage()]
+
+    await wait_until(lambda: len(list_problems()) == 2, "the warnings")
+    assert "Field ID" in list_problems()[0]
+    assert "Field CheckID" in list_problems()[1]
 
     await server.call(methods.CATALOG_REGISTER, replace(NODE, service=service, check=replace(check, status="critical")))
     await server.call(methods.CATALOG_REGISTER, replace(NODE, check=replace(check, status="warning")))

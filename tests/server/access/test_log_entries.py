@@ -165,7 +165,9 @@ async def test_report_of_a_recorder_is_changed_only_with_write_access_to_its_nod
     await server.tokens.grant("own", "node:write:c1")
     withdrawal, erase = replace(REPORT, prefixes=()), EraseRequest(key="k/1")
     await server.call(HISTORY_ERASURES, REPORT, "reader")
-    for request in (withdrawal, replace(withdrawal, node_token="other"), replace(REPORT, digest="forged")):
+    with pytest.raises(PermissionDenied, match="node:write"):
+        await server.call(HISTORY_ERASURES, withdrawal, "reader")
+    for request in (replace(withdrawal, node_token="other"), replace(REPORT, digest="forged")):
         with pytest.raises(PermissionDenied, match="node:write"):
             await server.call(HISTORY_ERASURES, request, "reader")
     assert (await server.call(HISTORY_ERASE, erase)).pending == ["c1"]

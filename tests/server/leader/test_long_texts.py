@@ -13,6 +13,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.acl import AuthMethod, TokenRow
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryDNS, QueryService, QueryTemplate, Session
 from tests.features.cases import CLUSTER_ID
@@ -56,6 +57,21 @@ async def test_server_starts_names_the_objects_and_deletes_them(tmp_path: Path, 
             await only.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="delete", query=PreparedQuery(id=query.id)))
         assert not exists(only, SESSION.id)
         assert only.server.store.queries.list_all().value == []
+
+
+async def test_server_names_auth_methods_and_tokens_of_logins(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def has_warning(name: str) -> bool:
+        return any(name in str(vars(record)) for record in caplog.records if record.levelname == "WARNING")
+
+    method = AuthMethod(name="slow-method", type="jwt", config={"expirationLeeway": ZEROS})
+    token = TokenRow(uuid(5), uuid(6), description=ZEROS, auth_method=method.name, local=True)
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await cluster.leader()
+        await only.server.context.propose(c.AclSet(auth_methods=[method]))
+        await only.server.context.propose(c.AclSet(tokens=[token]))
+        await only.restart()
+        await wait_until(lambda: has_warning(method.name) and has_warning(token.accessor), "the warnings")
 
 
 async def test_stored_texts_are_not_parsed(tmp_path: Path) -> None:

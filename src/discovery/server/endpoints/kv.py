@@ -17,6 +17,7 @@ from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
+from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.timestamps import current_time
 from discovery.state.store import StateStore
@@ -26,7 +27,8 @@ from discovery.tasks import join_in_steps
 from .catalog import validate_check_id, wait_for_virtual_ips
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
-_MAX_NESTED_TREES: Final = 4
+_FREE_REPEATS: Final = 4
+"""Times that a transaction may return the same data, however large it is."""
 
 Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
 """Returns the command to propose for a lock or a transaction. The lock-delays are checked afterwards."""
@@ -127,23 +129,25 @@ def validate_kv(request: r.KVSRequest, author: Author | None = None) -> c.KV:
     return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session, author)
 
 
-def _validate_operations(request: r.TxnRequest | r.TxnReadRequest) -> None:
+def _validate_operations(store: StateStore, request: r.TxnRequest | r.TxnReadRequest) -> None:
     """Raise `InvalidRequest` for an operation that the store would skip, such as one of Consul's on a session.
 
-    Raise `TooLarge` if the transaction would list the same keys many times. The keys are listed before the token filters them.
+    Raise `TooLarge` if the transaction would return the same data many times. It is read before the token filters it.
     """
     trees = [op.kv.dir_ent.key for op in request.ops if op.kv is not None and op.kv.verb == "get-tree"]
-    if len(trees) > _MAX_NESTED_TREES and (count := max(sum(map(key.startswith, trees)) for key in trees)) > _MAX_NESTED_TREES:
+    if len(trees) > _FREE_REPEATS and (count := max(sum(map(key.startswith, trees)) for key in trees)) > _FREE_REPEATS:
         raise TooLarge(
-            f"Field Ops is too large: {count} get-tree operations cover the same key, and the limit is {_MAX_NESTED_TREES}"
+            f"Field Ops is too large: {count} get-tree operations cover the same key, and the limit is {_FREE_REPEATS}"
         )
+    if len(request.ops) > _FREE_REPEATS:
+        check_repeated_reads(store, request.ops)
     for number, op in enumerate(request.ops):
         if op.kv is None and op.node is None and op.service is None and op.check is None:
             raise InvalidRequest(f"operation {number} of the transaction is not supported, expected KV, Node, Service or Check")
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
-    _validate_operations(request)
+    _validate_operations(server.store, request)
     if all(map(is_read, request.ops)):
         # Reads need no permission to write, so they must not reach the log.
         await server.replica.read_barrier()
@@ -182,7 +186,7 @@ def _without_virtual_ips(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
-    _validate_operations(request)
+    _validate_operations(server.store, request)
     outcome = server.store.txn_read_in_chunks(request.ops)
     return r.TxnReadResponse(
         results=None if outcome.errors else await join_in_steps(outcome.results),

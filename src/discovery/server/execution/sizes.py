@@ -8,7 +8,7 @@ together with its node and the checks of the node. `RepeatedData` limits these p
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
@@ -18,17 +18,19 @@ from discovery.model import requests as r
 from discovery.model.errors import TooLarge
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.sizes import MAX_LOOKUP_TEXT, MAX_TEXT, find_excess, is_small, measure_bytes
+from discovery.model.sizes import MAX_LOOKUP_TEXT, MAX_REPEATED_BYTES, MAX_TEXT, find_excess, is_small, measure_bytes
 from discovery.state.catalog import Catalog
+from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps
 
-MAX_REPEATED_BYTES: Final = 32 << 20
 _MIN_ROW_BYTES: Final = 256
 """Size that each change counts at least, because it touches all instances of its node however small it is."""
 _FREE_NODE_BYTES: Final = 16_384
 """Data of a node that is not counted, so that a usual update of a check is accepted with any number of instances."""
 _FREE_INSTANCES: Final = 1
 """New instances that are not counted, so that an agent can always register a service."""
+_MAX_REREAD_BYTES: Final = 64 << 20
+"""Limit for the repeated results of a transaction. With the default settings, one that reads keys over HTTP cannot reach it."""
 
 
 def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
@@ -93,6 +95,26 @@ def _list_checks(request: r.RegisterRequest) -> list[HealthCheck]:
     return [check for check in (*(request.checks or ()), request.check) if check is not None]
 
 
+def check_repeated_reads(store: StateStore, ops: Sequence[r.TxnOp]) -> None:
+    """Raise `TooLarge` if a transaction would return the same large objects many times."""
+    catalog = store.catalog
+    keys = [op.kv.dir_ent.key for op in ops if op.kv is not None and op.kv.verb in ("get", "get-or-empty")]
+    services = [(fold(each.node), fold(each.service.id)) for op in ops if (each := op.service) and each.verb == "get"]
+    checks = [(fold(part.check.node), fold(part.check.check_id)) for op in ops if (part := op.check) and part.verb == "get"]
+    tables: list[tuple[Mapping[Any, object], list[Any]]] = [
+        (store.kv.rows, keys),
+        (catalog.services.rows, services),
+        (catalog.checks.rows, checks),
+    ]
+    repeats = [(rows.get(name), count - 1) for rows, names in tables for name, count in Counter(names).items() if count > 1]
+    if not repeats:
+        return
+    # An earlier operation may write the object.
+    written_bytes = max(map(measure_bytes, ops))
+    if sum(count * max(measure_bytes(row), written_bytes) for row, count in repeats) > _MAX_REREAD_BYTES:
+        raise TooLarge(f"Field Ops is too large: it gets the same objects again, and the limit is {_MAX_REREAD_BYTES} bytes")
+
+
 class _Additions(NamedTuple):
     """What a request adds to the catalog. The counters are by folded node name."""
 
@@ -147,17 +169,17 @@ def _measure_additions(catalog: Catalog, request: object) -> Generator[None, Non
     tags: dict[tuple[str, str], int] = {}
     latest: dict[tuple[str, str | None], object] = {}
 
-    def add_version(node: str, check_id: str | None, version: object) -> None:
+    def add_version(node: str, check_id: str | None, version: object, stored: object) -> None:
         # A bulk request may repeat the node with each instance. Only a change touches the other instances.
         if latest.get((node, check_id)) != version:
             latest[node, check_id] = version
-            node_bytes[node] += max(measure_bytes(version), _MIN_ROW_BYTES)
+            node_bytes[node] += max(measure_bytes(version) - measure_bytes(stored), _MIN_ROW_BYTES)
 
     for each in _list_registrations(request):
         node = fold(each.node)
         if not each.skip_node_update:
             fields = (each.id, each.node, each.address, each.datacenter, each.tagged_addresses, each.node_meta, each.locality)
-            add_version(node, None, fields)
+            add_version(node, None, fields, catalog.nodes.rows.get(node))
         if each.service is not None:
             key = (node, fold(each.service.id or each.service.service))
             instances[node] += key not in tags and key not in catalog.services.rows
@@ -165,7 +187,7 @@ def _measure_additions(catalog: Catalog, request: object) -> Generator[None, Non
         for check in _list_checks(each):
             key = (node, fold(check.service_id))
             if not check.service_id:
-                add_version(node, check.check_id, check)
+                add_version(node, check.check_id, check, catalog.checks.rows.get((node, fold(check.check_id))))
             elif key not in tags and (service := catalog.services.rows.get(key)) is not None:
                 tags[key] = measure_bytes((service.service, service.tags))
             tag_bytes += tags.get(key, 0)

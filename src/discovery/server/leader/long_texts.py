@@ -1,13 +1,18 @@
-"""Warnings about sessions and prepared queries above a limit, which release 0.3.0 or Consul has stored."""
+"""Warnings about objects above a limit, which release 0.3.0 or Consul has stored."""
 
 import asyncio
 import logging
+from typing import Any
+
+from msgspec.structs import replace
 
 from discovery.model.duration import MAX_DURATION_LENGTH
 from discovery.model.session_ttl import read_session_ttl
+from discovery.model.sizes import MAX_TEXT, describe_excess, is_small
 from discovery.state.store import StateStore
+from discovery.state.tables import Table
 from discovery.state.templates import describe_template_excess, is_template
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, in_batches
 from discovery.telemetry import fields
 
 
@@ -33,4 +38,41 @@ async def report_long_texts(store: StateStore, log: logging.Logger) -> None:
                 "prepared query has a template that is too large to execute; replace or delete it at /v1/query/ID",
                 extra=fields(query=query.id, name=query.name[:200], error=excess),
             )
+    await _report_logins(store, log)
+    await _report_catalog(store, log)
     await asyncio.Event().wait()
+
+
+async def _report_logins(store: StateStore, log: logging.Logger) -> None:
+    for method in store.acl.auth_methods.rows.values():
+        for name, value in (method.config or {}).items():
+            if name.lower().endswith("leeway") and isinstance(value, str) and len(value) > MAX_DURATION_LENGTH:
+                log.warning(
+                    "auth method has a duration with too many characters, so its logins fail; update or delete the method",
+                    extra=fields(auth_method=method.name, field=name[:200], limit=MAX_DURATION_LENGTH),
+                )
+    async for tokens in in_batches(list(store.acl.tokens.rows.values())):
+        for token in tokens:
+            if token.auth_method and len(token.description) > MAX_TEXT:
+                log.warning(
+                    "token of a login has too much Meta in its description; delete it with DELETE /v1/acl/token/ACCESSOR",
+                    extra=fields(accessor=token.accessor, characters=len(token.description)),
+                )
+
+
+async def _report_catalog(store: StateStore, log: logging.Logger) -> None:
+    catalog = store.catalog
+    tables: dict[str, Table[Any, Any]] = {"node": catalog.nodes, "service": catalog.services, "check": catalog.checks}
+    for kind, table in tables.items():
+        async for keys in in_batches(list(table.rows)):
+            for key in keys:
+                row = table.rows.get(key)
+                if row is None or is_small(row):
+                    continue
+                # A check repeats these fields, and their service has a warning of its own.
+                if excess := describe_excess(replace(row, service_name="", service_tags=[]) if kind == "check" else row):
+                    node, name = (key, key) if kind == "node" else key
+                    log.warning(
+                        "stored registration is above a limit; deregister it, or register a smaller one",
+                        extra=fields(kind=kind, node=node[:200], id=name[:200], problem=excess),
+                    )

@@ -40,7 +40,7 @@ _PERMISSIONS: Final = Limit(MAX_EXPANDED_BYTES, "bytes of Permissions when each 
 _COMMON_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when its Name and Meta are repeated for all Sources")
 _REPEATED_SERVICE: Final = Limit(32, 'Listeners for the same service or for "*"')
 _WILDCARD_BYTES: Final = Limit(16 << 10, 'bytes in the settings of the service "*"')
-_UPSTREAM_BYTES: Final = Limit(16 << 10, "bytes in UpstreamConfig.Defaults, which each upstream repeats")
+_UPSTREAM_BYTES: Final = Limit(16 << 10, "bytes in UpstreamConfig.Defaults or in one of its Overrides, which upstreams repeat")
 _PARENTS: Final = Limit(100, "Parents")
 _RULE_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when the Matches and Services of its Rules are combined with all Hostnames")
 _BINDINGS: Final = Limit(500_000, "combinations of Listeners with each other and with the Parents and Hostnames of routes")
@@ -68,7 +68,8 @@ def measure_entry(entry: ConfigEntry) -> Size:
             _WILDCARD_BYTES: max((measure_bytes(each) for each in services if each["Name"] == WILDCARD), default=0),
         }
     if kind == SERVICE_DEFAULTS:
-        return {_UPSTREAM_BYTES: measure_bytes((entry.get("UpstreamConfig") or {}).get("Defaults"))}
+        settings = entry.get("UpstreamConfig") or {}
+        return {_UPSTREAM_BYTES: max(map(measure_bytes, (settings.get("Defaults"), *(settings.get("Overrides") or ()))))}
     if kind in ROUTE_KINDS:
         return {_PARENTS: len(entry.get("Parents") or ()), _RULE_BYTES: _measure_rules(entry)}
     return {}

@@ -5,6 +5,7 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain, product
@@ -20,6 +21,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.service_rules import format_errors
+from discovery.model.sizes import measure_bytes
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
 from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.lookup import error_context, require_uuid
@@ -27,6 +29,7 @@ from discovery.state.tables import Changes, Index, NamedObject, Table, Topics
 
 INTENTIONS: Final = ("intentions",)
 
+_MAX_REPEATED_BYTES: Final = 8 << 20
 _NAMESPACE: Final = "default"
 _SOURCE_TYPE: Final = "consul"
 _SOURCE_FIELDS: Final = {
@@ -249,9 +252,23 @@ class Intentions:
         return self._topics.read(self._with_entry_indexes(_sort_by_precedence(self._all())), INTENTIONS)
 
     def match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
-        """Return the intentions that match each service, by precedence. `by` is "source" or "destination"."""
-        matches = [_sort_by_precedence(row for row in self._all() if _matches(row, by, service)) for service in services]
-        return self._topics.read(list(map(self._with_entry_indexes, matches)), INTENTIONS)
+        """Return the intentions that match each service, by precedence. `by` is "source" or "destination".
+
+        Raises `InvalidRequest` if the services share so many intentions that the result would be too large.
+        """
+        patterns = [set(product((namespace, WILDCARD), (name, WILDCARD))) for namespace, name in map(_fold_service, services)]
+        uses = Counter(chain.from_iterable(patterns))
+        rows: dict[ServiceName | None, list[Intention]] = {pattern: [] for pattern in uses}
+        for row in self._with_entry_indexes(row for row in self._all() if _find_pattern(row, by) in rows):
+            rows[_find_pattern(row, by)].append(row)
+        repeated = sum((count - 1) * measure_bytes(rows[pattern]) for pattern, count in uses.items() if count > 1)
+        if repeated > _MAX_REPEATED_BYTES:
+            raise InvalidRequest(
+                f"the names of this match repeat {repeated} bytes of intentions, and the limit is {_MAX_REPEATED_BYTES}; "
+                "ask for fewer names at a time"
+            )
+        matches = [_sort_by_precedence(row for pattern in sorted(own) for row in rows[pattern]) for own in patterns]
+        return self._topics.read(matches, INTENTIONS)
 
     def list_from(self, source: str) -> list[Intention]:
         """Return the intentions that name a local service as their source, in no particular order."""
@@ -261,7 +278,8 @@ class Intentions:
         """Return the intentions that decide about the connections to a service."""
         in_entries = (one for name in {destination[1], WILDCARD} for one in self.list_to(name))
         others = (self.table.rows[key] for key in self._outside_entries[True])
-        return DestinationRules(one for one in chain(in_entries, others) if _matches(one, "destination", destination))
+        folded = _fold_service(destination)
+        return DestinationRules(one for one in chain(in_entries, others) if _covers(_fold_service(_destination(one)), folded))
 
     def allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
         """Return whether `source` may connect to `destination`, or None if no intention matches.
@@ -284,11 +302,11 @@ def _destination(intention: Intention) -> ServiceName:
     return intention.destination_ns, intention.destination_name
 
 
-def _matches(intention: Intention, by: str, service: ServiceName) -> bool:
-    if by == "source" and not intention.has_local_source:
-        return False
-    side = _source(intention) if by == "source" else _destination(intention)
-    return _covers(_fold_service(side), _fold_service(service))
+def _find_pattern(intention: Intention, by: str) -> ServiceName | None:
+    """Return the folded source or destination, which may have wildcards. None: the source is in another cluster."""
+    if by == "source":
+        return _fold_service(_source(intention)) if intention.has_local_source else None
+    return _fold_service(_destination(intention))
 
 
 def _covers(pattern: ServiceName, service: ServiceName) -> bool:
