@@ -49,6 +49,8 @@ _UNLIMITED: Final = frozenset({
 })  # fmt: skip
 """Fields that only the size of the request limits. Each table has names of fields, optionally with the name of their type."""
 
+_SMALL_BYTES: Final = min(MAX_TEXT, MAX_ITEMS)
+_ITEMS_PER_STEP: Final = 64
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=repr)
 
 
@@ -69,7 +71,15 @@ def measure_bytes(value: object) -> int:
 
 def is_small(value: object) -> bool:
     """Return whether a value is too small to exceed any limit."""
-    return measure_bytes(value) <= min(MAX_TEXT, MAX_ITEMS)
+    return measure_bytes(value) <= _SMALL_BYTES
+
+
+def _are_small(values: list[object]) -> bool:
+    """Return whether each value `is_small`. It makes no Python call for each, because every transaction needs it."""
+    try:
+        return max(map(len, map(_encoder.encode, values))) <= _SMALL_BYTES
+    except (ValueError, OverflowError):
+        return False
 
 
 def require_sizes(record: msgspec.Struct) -> None:
@@ -98,11 +108,18 @@ def find_excess(record: msgspec.Struct, max_text: int = MAX_TEXT, path: str = ""
         item_limit = _ITEM_LIMITS.get(f"{kind}.{field}") or _ITEM_LIMITS.get(field, MAX_ITEMS)
         if problem := _describe_excess(value, text_limit, item_limit):
             yield Excess(value, f"Field {name} is too large: it has {problem}")
-        elif isinstance(value, list):
-            for position, item in enumerate(value):
-                if isinstance(item, msgspec.Struct) and not is_small(item):
-                    yield from find_excess(item, max_text, f"{name}[{position}].")
+        elif _has_records(value):
+            for start in range(0, len(value), _ITEMS_PER_STEP):
+                items = value[start : start + _ITEMS_PER_STEP]
+                for position, item in enumerate(() if _are_small(items) else items, start):
+                    if not is_small(item):
+                        yield from find_excess(item, max_text, f"{name}[{position}].")
+                    yield None
                 yield None
+
+
+def _has_records(value: object) -> bool:
+    return isinstance(value, list) and isinstance(value[0], msgspec.Struct)
 
 
 def _describe_excess(value: object, text_limit: int, item_limit: int) -> str:
@@ -113,7 +130,7 @@ def _describe_excess(value: object, text_limit: int, item_limit: int) -> str:
         return ""
     if len(value) > item_limit:
         return f"{len(value)} elements, and the limit is {item_limit}"
-    lengths = [len(text) for text in _list_texts(value)]
+    lengths = [] if _has_records(value) else [len(text) for text in _list_texts(value)]
     if max(lengths, default=0) > text_limit:
         return f"a text of {max(lengths)} characters, and the limit is {text_limit}"
     joined_limit = max(text_limit, MAX_JOINED_TEXT)
@@ -121,7 +138,7 @@ def _describe_excess(value: object, text_limit: int, item_limit: int) -> str:
 
 
 def _list_texts(value: object) -> Iterator[str]:
-    """Yield the texts of a list or map. Records in a list are left out, because each has its own limits."""
+    """Yield the texts of a list or map."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):

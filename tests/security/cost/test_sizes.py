@@ -15,6 +15,7 @@ from discovery.model import requests as r
 from discovery.model.acl import PolicyBatchRequest
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
+from discovery.model.sizes import find_excess
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster, wait_until
 
@@ -235,3 +236,10 @@ async def test_stored_instance_above_the_limits_is_named_updated_and_deleted(
 
     await server.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="n1", service_id=LONG))
     assert not (await server.call(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"))).nodes
+
+
+def test_small_operations_of_a_transaction_are_checked_together() -> None:
+    ops = [r.TxnOp(kv=r.TxnKVOp("set", DirEntry(key=f"k/{number}", value=bytes(100)))) for number in range(128)]
+    with count_work() as work:
+        assert not any(find_excess(r.TxnRequest(ops=ops)))
+    assert work.calls < 100
