@@ -27,6 +27,11 @@ class Place(NamedTuple):
     item: inspect.Type | None = None
 
     @property
+    def names(self) -> list[str]:
+        """Names of the fields on the path, without those that only contain a request or its parts."""
+        return [step for step in self.path if isinstance(step, str) and step not in ("Body", "Ops", "Registrations")]
+
+    @property
     def name(self) -> str:
         return ".".join(map(str, self.path)) + {"list": "[]", "map": "{}"}.get(self.kind, "")
 

@@ -6,18 +6,20 @@ The request of a route comes from its OpenAPI description. `_REQUESTS` and `_BOD
 
 import re
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
+from discovery.acl.settings import AccessOptions
 from discovery.http.openapi.document import _body_types, _operations
 from discovery.http.openapi.operation import READ
 from discovery.http.openapi.parameters import PARAMETERS
 from discovery.http.router import list_routes
-from discovery.model.methods import Method
-from discovery.transport.rpc.batches import BATCH
+from discovery.server.execution.consul_clients import create_translations
+from discovery.transport.rpc.batches import BATCH, MAX_BYTES
 from tests.schema import METHODS, SCHEMA
 from tests.server.access.test_methods import CASES
 
@@ -75,11 +77,23 @@ _BODIES: Final[dict[str, list[Any]]] = {
     "/v1/session/create": [_SESSION],
     "/v1/txn": [[op] for op in ({"KV": {"Verb": "set", "Key": "k/3"}}, *_CATALOG_OPERATIONS)],
 }
+_CONSUL_REQUEST: Final = {
+    "Name": "web", "ServiceName": "web", "Kind": "service-defaults", "CAS": True, "Expanded": True,
+    "Intention": INTENTION | {"CreatedAt": b"\x01" + bytes(12) + b"\xff\xff"},
+    "Match": {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "db"}]},
+}  # fmt: skip
+"""Request with all that makes a server translate a call."""
+_CONSUL_FIELDS: Final = {
+    "ConfigEntry.ListAll": ("Kinds",),
+    "ConfigEntry.ResolveServiceConfig": ("Upstreams", "UpstreamIDs"),
+    "Intention.Get": ("Exact",),
+}
 _NAMES: Final = {
     "service": "web", "name": "web", "node": "n1", "check": "local", "key": "k/1", "state": "any", "kind": "service-defaults",
     "session": "{session}", "query": "{query}", "intention": "{intention}",
 }  # fmt: skip
 """Values for the parameters in paths."""
+_GENERAL_FIELDS: Final = ("Datacenter", "Token", "ReceivedBy", "Source")
 _HEADERS: Final = ("X-Consul-Token", "Authorization", "Cache-Control", "X-Forwarded-For", "Accept-Encoding", "Origin")
 _REQUIRED_PARAMETERS: Final = {"source": "web", "destination": "db", "by": "destination", "enable": "true"}
 
@@ -88,12 +102,14 @@ class Operation(NamedTuple):
     """RPC method, or HTTP method and path, with a request.
 
     The request of a route is a map with the keys `Path`, `Query`, `Headers` and `Body`. It has no `method`.
+    `wrap` turns the encoded request of a method into the body of the call, such as a batch.
     """
 
     name: str
     request: Any
     places: list[Place]
-    method: Method[Any, Any] | None = None
+    method: str | None = None
+    wrap: Callable[[bytes], bytes] = bytes
 
 
 def _is_used(place: Place, request: Any) -> bool:
@@ -105,15 +121,72 @@ def _is_used(place: Place, request: Any) -> bool:
     return path[2] in first or not any(isinstance(value, dict) and "Verb" in value for value in first.values())
 
 
+def _list_requests(method: str) -> list[Any]:
+    cases = [to_document(case.request) for case in CASES if case.method == method]
+    return [request | {"Token": TOKEN} for request in _REQUESTS.get(method) or cases or [{}]]
+
+
 def _list_methods() -> Iterator[Operation]:
     for method in (*METHODS.values(), BATCH):
-        cases = [to_document(case.request) for case in CASES if case.method == method]
         places = list(list_places(inspect.type_info(method.request_type)))
+        # The same code reads the general fields for all methods.
+        if method not in ("Health.ServiceNodes", "KVS.Apply"):
+            places = [each for each in places if each.path[0] not in _GENERAL_FIELDS]
         if method.servers_only:
             # Neither a token nor its absence permits these.
             continue
-        for request in _REQUESTS.get(method) or cases or [{}]:
-            yield Operation(method, request | {"Token": TOKEN}, [each for each in places if _is_used(each, request)], method)
+        for request in _list_requests(method):
+            yield Operation(method, request, [each for each in places if _is_used(each, request)], method)
+
+
+def _list_batches() -> Iterator[Operation]:
+    """Yield the methods that a server also executes in batches, with the fields of the request and of its records."""
+
+    def wrap(method: str, body: bytes) -> bytes:
+        return msgspec.msgpack.encode({"Method": str(method), "Bodies": [body] * (1 if len(body) > MAX_BYTES // 4 else 4)})
+
+    for method in (each for each in METHODS.values() if each.batched):
+        request = _list_requests(method)[0]
+        places = [each for each in list_places(inspect.type_info(method.request_type)) if len(each.path) <= 2]
+        yield Operation(f"{BATCH} of {method}", request, places, BATCH, partial(wrap, method))
+
+
+class _ConsulId(msgspec.Struct):
+    id: str = msgspec.field(name="ID")
+
+
+class _ConsulEntry(msgspec.Struct, rename="pascal"):
+    name: str
+    meta: dict[str, str]
+    unknown: Any
+
+
+class _ConsulFields(msgspec.Struct, rename="pascal"):
+    """Fields that only Consul's forms have, and one that no form has."""
+
+    kinds: list[str]
+    upstreams: list[str]
+    upstream_ids: list[_ConsulId] = msgspec.field(name="UpstreamIDs")
+    exact: dict[str, str]
+    unknown: Any
+
+
+def _list_consul_forms() -> Iterator[Operation]:
+    """Yield the calls that are translated. `_list_methods` has the fields that they share with ours."""
+
+    def wrap_entry(body: bytes) -> bytes:
+        return msgspec.msgpack.encode(msgspec.msgpack.encode("service-defaults") + body)
+
+    places = list(list_places(inspect.type_info(_ConsulFields)))
+    for name in create_translations(METHODS, datacenter="dc1", access=AccessOptions(), node_name="n1"):
+        request = _CONSUL_REQUEST | {"Token": TOKEN}
+        if name in ("ConfigEntry.Apply", "ConfigEntry.Delete"):
+            in_entry = list(list_places(inspect.type_info(_ConsulEntry), ("Entry",)))
+            yield Operation(f"{name} of Consul", request | {"Entry": {"Name": "web"}}, in_entry, name, wrap_entry)
+        else:
+            own = [each for each in places if each.path[0] in ("Unknown", *_CONSUL_FIELDS.get(name, ()))]
+            general = [Place((field,), "text") for field in ("Name", "ServiceName", "Filter") if name not in METHODS]
+            yield Operation(f"{name} of Consul", request, own + general, name)
 
 
 def _list_routes() -> Iterator[Operation]:
@@ -146,4 +219,22 @@ def _create_entry(kind: Any) -> Any:
     return None
 
 
-OPERATIONS: Final = (*_list_methods(), *_list_routes())
+def _without_repeated_places(operations: Iterable[Operation]) -> Iterator[Operation]:
+    """Keep deeply nested places only in the first operation that has them, such as those of a proxy in a registration."""
+    seen: set[tuple[str, ...]] = set()
+    for operation in operations:
+        places = []
+        for place in operation.places:
+            key = (place.kind, *place.names[-3:])
+            if len(place.names) < 3 or key not in seen:
+                seen.add(key)
+                places.append(place)
+        yield operation._replace(places=places)
+
+
+OPERATIONS: Final = (
+    *_without_repeated_places(_list_methods()),
+    *_list_batches(),
+    *_list_consul_forms(),
+    *_without_repeated_places(_list_routes()),
+)

@@ -114,7 +114,7 @@ class Target:
             return data
 
         if operation.method is not None:
-            call = msgpack_rpc.encode_request(1, operation.method, fill_in(msgspec.msgpack.encode(request)))
+            call = msgpack_rpc.encode_request(1, operation.method, operation.wrap(fill_in(msgspec.msgpack.encode(request))))
             return len(call), lambda: self._send_rpc(bytes([connection_types.RPC]) + call)
         verb, path = operation.name.split()
         path = path.format_map({name: quote(value) for name, value in request["Path"].items()})

@@ -4,8 +4,8 @@ For each text, list and map of each operation:
 
 1. A text gets each filler at a moderate size. The filler that causes the most calls is the one that the agent parses.
 2. The place grows to the size that the port accepts, and shrinks until the request is no longer refused for its size.
-3. After a large write, the test reads the objects and renews the sessions. After a list or a parsed text, it also restarts
-   both servers, which replay the log and elect a leader.
+3. After a large write, the test reads the objects and renews the sessions. After a list of records or a parsed text, it
+   also restarts both servers, which replay the log and elect a leader.
 4. Each list of records then grows together with each other place that was stored, because their sizes may be multiplied.
 
 The counts are those of both servers together.
@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 import pytest
 from msgspec import inspect
 
+from discovery.transport.rpc.batches import BATCH
 from tests.cluster.virtual_agents import run_virtual_agents
 
 from .growth import FILLERS, Place, grow
@@ -46,6 +47,8 @@ _TEXT_SIZES: Final = (8_380_000, 500_000, 60_000, 4000, 1000, 250)
 _LIST_SIZES: Final = (250_000, 16_384, 4096, 1024, 256, 64)
 _REFUSED_FOR_SIZE: Final = re.compile(r"limit|too (large|long|many)|more than|maximum|at most", re.IGNORECASE)
 _parsed_fillers: Final[dict[object, str]] = {}
+_stored_inputs: Final[set[object]] = set()
+"""Inputs whose later work has been measured. That work does not depend on the route or method that has stored them."""
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +88,9 @@ class Search:
             if isinstance(first.item, inspect.StructType) and len(first.path) <= 2 and count >= 1024:
                 request = grow(self._operation.request, first, min(count, 4096))
                 for second, size in list(self._stored.values()):
-                    if second.path[: len(first.path)] != first.path and len(second.path) <= len(first.path) + 1:
+                    is_near = second.path[: len(first.path)] != first.path and len(second.path) <= len(first.path) + 1
+                    if is_near and (key := (*first.names, "with", *second.names, second.kind)) not in _stored_inputs:
+                        _stored_inputs.add(key)
                         grown = grow(request, second, min(size, 60_000))
                         self._try(f"{first.name} with {second.name}", grown, OWNER, 4096 + (size if second.item else 0), "reads")
 
@@ -113,8 +118,14 @@ class Search:
         def attempt(size: int, token: str = OWNER) -> Cost:
             label = f"{place.name} of {size} x {filler!r}{'' if token else ' without a token'}"
             request = grow(self._operation.request, place, size, filler)
-            later: Later = "restart" if is_parsed or (place.item and filler == "a") else "reads"
-            return self._try(label, request, token, 0 if place.item is None else size, later if token else "")
+            later: Later = "restart" if is_parsed or isinstance(place.item, inspect.StructType) else "reads"
+            key = (*place.names[-2:], place.kind, size, filler)
+            if not token or key in _stored_inputs:
+                later = ""
+            cost = self._try(label, request, token, 0 if place.item is None else size, later)
+            if later and cost.status == 200 and cost.log_bytes:
+                _stored_inputs.add(key)
+            return cost
 
         limit = self._find_port_limit(place)
         largest, *sizes = _TEXT_SIZES if place.item is None else _LIST_SIZES
@@ -126,8 +137,9 @@ class Search:
                 break
         if cost.status == 200 and cost.log_bytes > size:
             self._stored.setdefault(place.name, (place, size))
-        # The largest size takes long to send, and adds nothing if a smaller one is refused without being parsed.
-        if largest <= limit and (is_parsed or size == sizes[0]) and attempt(largest).work.interrupted_at:
+        # The largest size takes long to send, and adds nothing if a smaller one is refused for its size, or is not used.
+        is_used = is_parsed or cost.log_bytes > size or cost.reply_bytes > size
+        if largest <= limit and size == sizes[0] and is_used and attempt(largest).work.interrupted_at:
             return
         if is_parsed or place.item is not None or cost.log_bytes > size:
             attempt(size, "")
@@ -137,6 +149,8 @@ class Search:
         is_text = place.item is None
         if self._operation.method is None and place.path[0] != "Body":
             return 60_000 if is_text else 16_384
+        if self._operation.method == BATCH:
+            return 60_000 if is_text else 4096
         if isinstance(place.item, inspect.StructType):
             return 16_384
         return 500_000 if self._operation.method is None and "bulk" not in self._operation.name else _TEXT_SIZES[0]
@@ -146,7 +160,7 @@ class Search:
         target = self._target
         size, send = target.encode(self._operation, request, token)
         budget = MAX_CALLS + CALLS_PER_ELEMENT * min(elements, 16_384)
-        cost = target.measure(send, budget, trace_memory=size > 1_000_000 and not elements, wait=bool(later))
+        cost = target.measure(send, budget, trace_memory=size > 1_000_000 and not elements, wait=bool(later or elements))
         self._judge(label, cost, budget if cost.log_bytes else MAX_CALLS + CALLS_PER_REFUSED_ELEMENT * min(elements, 16_384))
         # The ID of a session or a query is a secret, which permits writes like a token.
         if not token and cost.log_bytes > MAX_ANONYMOUS_LOG_BYTES and not re.search("{session}|{query}", str(request)):
