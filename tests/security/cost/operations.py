@@ -77,13 +77,13 @@ _BODIES: Final[dict[str, list[Any]]] = {
     "/v1/session/create": [_SESSION],
     "/v1/txn": [[op] for op in ({"KV": {"Verb": "set", "Key": "k/3"}}, *_CATALOG_OPERATIONS)],
 }
-_CONSUL_REQUEST: Final = {
+_CONSUL_REQUEST: Final[dict[str, Any]] = {
     "Name": "web", "ServiceName": "web", "Kind": "service-defaults", "CAS": True, "Expanded": True,
     "Intention": INTENTION | {"CreatedAt": b"\x01" + bytes(12) + b"\xff\xff"},
     "Match": {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "db"}]},
 }  # fmt: skip
 """Request with all that makes a server translate a call."""
-_CONSUL_FIELDS: Final = {
+_CONSUL_FIELDS: Final[dict[str, tuple[str, ...]]] = {
     "ConfigEntry.ListAll": ("Kinds",),
     "ConfigEntry.ResolveServiceConfig": ("Upstreams", "UpstreamIDs"),
     "Intention.Get": ("Exact",),

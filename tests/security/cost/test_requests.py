@@ -8,7 +8,7 @@ For each text, list and map of each operation:
    also restarts both servers, which replay the log and elect a leader.
 4. Each list of records then grows together with each other place that was stored, because their sizes may be multiplied.
 
-The counts are those of both servers together.
+The counts are those of both servers together. Steps 3 and 4 run only for the first operation that stores such an input.
 """
 
 import re
