@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
-from discovery.features.mesh.envoy import api_gateway
+from discovery.features.mesh.envoy import api_gateway, routes
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
 from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent, until
 from tests.cluster.virtual_agents import run_virtual_agents
@@ -56,7 +56,12 @@ def open_stream(agent: Agent, path: str, message: bytes) -> Iterator[int]:
     """Yield the number of bytes of the first response."""
     with closing(Connection(agent)) as connection:
         connection.send(stream := connection.open(path, {}), pack(message))
-        until(lambda: connection.wait() or connection.received_bytes[stream] or connection.results, "the first response")
+
+        def has_response() -> bool:
+            connection.wait()
+            return bool(connection.received_bytes[stream] or connection.results)
+
+        until(has_response, "the first response")
         assert not connection.results
         yield connection.received_bytes[stream]
 
@@ -96,7 +101,7 @@ def test_large_splitter_closes_only_its_service_at_an_api_gateway(agent: Agent) 
         splitter([{"Service": "inner", "RequestHeaders": headers}]),
     )
     write(agent, splitter(to_services(20), "shop"))
-    with patch.object(api_gateway, "build_route", wraps=api_gateway.build_route) as build, connect_proxy(agent, "api-gateway"):
+    with patch.object(api_gateway, "build_route", wraps=routes.build_route) as build, connect_proxy(agent, "api-gateway"):
         until(lambda: "the service web is closed: it has" in agent.log(), "the warning")
     assert {call.args[0].service_name for call in build.call_args_list} == {"shop"}
 
