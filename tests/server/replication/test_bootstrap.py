@@ -29,6 +29,8 @@ async def test_cluster_is_not_created_before_all_expected_servers_exist(tmp_path
         await third.start()
         leader = await cluster.leader()
         assert leader.voters() == {first.id, second.id, third.id}
+        # The other two servers are a quorum, so they can elect the leader before the first one has the log.
+        await wait_until(lambda: first.server.replica.last_index > 1, "the first server to get the leader's entries")
         assert waiting_for(first) == ""
 
 

@@ -113,8 +113,12 @@ class Bootstrap:
         """Initial members that the latest search has not found, and the time of its end."""
         self._has_found_cluster = False
         self._token = runtime.create_secret(16).hex()
-        self.waiting_for = ""
-        """Reason why there is no cluster yet, for logs and error messages."""
+        self._reason = ""
+
+    @property
+    def waiting_for(self) -> str:
+        """Reason why there is no cluster yet, for logs and error messages. It is empty once a leader has sent the log."""
+        return self._reason if self._replica.is_uninitialized or self._replica.awaits_first_election else ""
 
     async def maybe_create_cluster(self) -> None:
         """Create the cluster if it does not exist yet and all expected servers accept it, or complete its creation."""
@@ -315,7 +319,7 @@ class Bootstrap:
         peers = ",".join(server.address for server in servers)
         self._log.info("found expected number of peers, attempting bootstrap", extra=fields(peers=peers))
         self._replica.bootstrap(Configuration(tuple(servers)))
-        self.waiting_for = ""
+        self._reason = ""
 
     # --- Confirmations ---
 
@@ -363,8 +367,9 @@ class Bootstrap:
             return None
 
     def _set_waiting_for(self, reason: str) -> None:
-        if reason != self.waiting_for:
-            self.waiting_for = reason
+        previous, self._reason = self._reason, reason
+        # The other servers may have created the cluster while this attempt waited for their replies.
+        if reason != previous and self.waiting_for:
             self._log.info("cluster not created yet", extra=fields(reason=reason))
 
 
