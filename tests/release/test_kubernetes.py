@@ -129,14 +129,18 @@ def test_servers_meet_the_restricted_security_standard(installation: Installatio
     assert "hostPath" in warning, "only client agents need more"
 
 
-def test_secrets_lack_the_key_of_the_authority(installation: Installation) -> None:
+def test_secrets_of_agents_lack_the_key_of_the_authority(installation: Installation) -> None:
     objects = installation.objects
-    secrets = [item for name, item in objects.items() if name.startswith("Secret/discovery-") and "authority" not in name]
+
+    def find_secrets(file: str) -> set[str]:
+        content = (installation.folder / file).read_bytes()
+        secrets = {name.removeprefix("Secret/"): item for name, item in objects.items() if name.startswith("Secret/discovery-")}
+        return {name for name, secret in secrets.items() if content in map(base64.b64decode, secret["data"].values())}
+
+    assert {"discovery-server-tls", "discovery-client-tls"} <= find_secrets("consul-agent-ca.pem")
+    assert find_secrets("consul-agent-ca-key.pem") == {"discovery-authority", "discovery-ca"}
     for workload in ("StatefulSet/discovery-server", "DaemonSet/discovery-client"):
-        assert "discovery-authority" not in json.dumps(objects[workload]["spec"])
-    contents = {base64.b64decode(value) for secret in secrets for value in secret["data"].values()}
-    assert (installation.folder / "consul-agent-ca.pem").read_bytes() in contents
-    assert (installation.folder / "consul-agent-ca-key.pem").read_bytes() not in contents
+        assert not re.search(r"discovery-(authority|ca)\b", json.dumps(objects[workload]["spec"]))
 
 
 def expand_arguments(container: Any, variables: dict[str, str]) -> list[str]:
