@@ -58,7 +58,7 @@ class Agent:
 
 
 async def test_requests_pass_through_a_server_while_the_leader_is_unreachable(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(addresses, "list_addresses", lambda row, _servers: rig.addresses if row else [])
+    monkeypatch.setattr(addresses, "list_claimed_addresses", lambda row, _claims: rig.addresses if row else [])
     agent, tasks, leader = Agent(), BackgroundTasks(), rig.elect(0)
     take_over = rig.running.pop(0)
     tasks.spawn(client.run(cast(ClientContext, agent)))
