@@ -81,12 +81,11 @@ def test_missing_history_is_explained_and_other_datacenter_responds(tmp_path: Pa
         assert near.http("GET", "/v1/history/health?dc=dc2&service=web&since=1h")["Node"] == "far"
 
 
-async def test_server_with_a_damaged_file_asks_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_with_a_damaged_file_asks_another(tmp_path: Path) -> None:
     file, other = tmp_path / "history.db", Mock(status=ALIVE)
     file.write_bytes(b"damaged" * 1000)
     other.name = "s2"
-    monkeypatch.setattr(endpoint, "find_servers", lambda *_: [other])
-    server = Mock(agent_options=Options(node_name="s1"))
+    server = Mock(agent_options=Options(node_name="s1"), list_servers=lambda: [other])
     server.identities.resolve = AsyncMock(return_value=EVERYONE)
     server.leader_link.call = AsyncMock(return_value=HistoryReply(node="s2"))
     handler = endpoint.HistoryEndpoint(server)
