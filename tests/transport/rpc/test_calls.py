@@ -83,6 +83,18 @@ async def test_large_requests_and_replies_are_transferred() -> None:
         assert [first_entry(reply).value for reply in replies] == [value] * 3
 
 
+async def test_request_limit_of_servers_applies_to_a_connection_that_is_already_open() -> None:
+    servers: set[str] = set()
+    request = set_request("large", bytes(1 << 20))
+    async with start_rpc_server(Store(), max_request=1000, is_server=servers.__contains__) as address, open_pool() as pool:
+        assert await pool.call(address, helpers.STATUS_LEADER, v.Empty())
+        servers.add("127.0.0.1")
+        assert await pool.call(address, helpers.KVS_APPLY, request)
+        servers.clear()
+        with pytest.raises(NoReply):
+            await pool.call(address, helpers.KVS_APPLY, request, timeout=20)
+
+
 async def test_blocking_calls_do_not_delay_other_calls() -> None:
     store = Store()
     async with start_rpc_server(store) as address, open_pool() as pool:

@@ -187,9 +187,13 @@ class RpcServer:
         """Return the protocol for a new connection of type `RPC`."""
         return _SingleStreamCalls(self)
 
-    def create_parser(self, host: str) -> msgpack_rpc.MessageParser:
-        """Return a parser for the calls of one stream from `host`."""
-        return msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES if self.is_server(host) else self._max_request)
+    def require_request_size(self, host: str, size: int) -> None:
+        """Raise `MalformedStream` if only a server may send a request of `size` bytes, and `host` is not one.
+
+        This is decided for each request, because a new server opens its connection before this one has confirmed it.
+        """
+        if size > self._max_request and not self.is_server(host):
+            raise msgpack_rpc.MalformedStream(f"message exceeds {self._max_request} bytes")
 
     def execute(self, message: msgpack_rpc.Message, output: ReplyOutput) -> Awaitable[bool]:
         """Execute a call and send its reply. Return whether the stream stays open.
@@ -321,7 +325,7 @@ class _CallQueue:
         self._send = send
         self._extend_window = extend_window
         self._close_stream = close_stream
-        self._parser = server.create_parser(connection.peer_host)
+        self._parser = msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES)
         self._queue: deque[msgpack_rpc.Message] = deque()
         self._queued_bytes = 0
         """Size of the requests that wait or are being executed."""
@@ -337,11 +341,16 @@ class _CallQueue:
         """Set when the last reply has been written to the transport."""
         self.drained.set()
 
+    @property
+    def is_receiving_large_request(self) -> bool:
+        return self._parser.partial_bytes > yamux.INITIAL_WINDOW // 4
+
     def receive_data(self, data: bytes) -> None:
         if self._ended:
             return
         try:
             messages = self._parser.feed(data)
+            self._server.require_request_size(self._connection.peer_host, self._parser.partial_bytes)
         except msgpack_rpc.MalformedStream as error:
             self._log_violation(error)
             self.end()
@@ -496,8 +505,6 @@ class _MultiplexedCalls(MultiplexedConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._server.connections.add(self)
-        if self._server.is_server(self.peer_host):
-            self.session.max_window = yamux.LARGE_WINDOW
 
     def drain(self) -> None:
         """Request that the client starts no more calls. End its blocking queries, which it continues on another server."""
@@ -524,6 +531,9 @@ class _MultiplexedCalls(MultiplexedConnection):
         calls = self._calls.get(stream_id)
         if calls is not None:
             calls.receive_data(data)
+            # Only large requests need the window of a server. The peer may have become one since it has connected.
+            if calls.is_receiving_large_request and self._server.is_server(self.peer_host):
+                self.session.max_window = yamux.LARGE_WINDOW
 
     def stream_ended(self, stream_id: int) -> None:
         calls = self._calls.get(stream_id)
