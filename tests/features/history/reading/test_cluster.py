@@ -5,8 +5,6 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import AsyncMock, Mock
 
-import pytest
-
 from discovery.acl.identity import EVERYONE
 from discovery.config.options import Options
 from discovery.features.history.reading import endpoint
