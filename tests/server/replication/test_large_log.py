@@ -111,12 +111,12 @@ async def test_snapshot_waits_for_a_log_as_large_as_the_state(tmp_path: Path, mo
         await snapshots.take()
         only.server.set_snapshot_policy(SnapshotPolicy(threshold=2, interval=0.01))
         await overwrite(only, 6 * VALUE_BYTES)
-        assert not snapshots._is_due(0, checks_threshold=True)
+        assert not log_retention.decide_snapshot(snapshots._describe_situation(0, checks_threshold=True)).is_due
         await overwrite(only, 3 * VALUE_BYTES)
         await wait_until(lambda: len(snapshot_files(only)) == 2, "the second snapshot")
         only.server.set_snapshot_policy(SnapshotPolicy(threshold=1, interval=0.01))
         await only.put("small", b"1")
-        await wait_until(lambda: only.server.replica.measure_log()[0] == 0, "a snapshot of every change, as in a migration")
+        await wait_until(lambda: only.server.replica.compaction.measure_log()[0] == 0, "a snapshot of each change (migration)")
 
 
 async def test_snapshot_that_does_not_fit_leaves_space_for_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

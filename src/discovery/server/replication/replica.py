@@ -50,9 +50,9 @@ from discovery.tasks import BackgroundTasks, OrderedSet, read_in_thread, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
+from .compaction import Compaction
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
-from .log_retention import MAX_SHRINK_COPY, AppliedEntries, compute_trailing_limit
 from .log_writer import HANG_SECONDS, LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
@@ -114,8 +114,6 @@ class Hooks(msgspec.Struct):
     leadership_lost: Callable[[], None] = lambda: None
     applied: Callable[[], None] = lambda: None
     """A pass of apply has ended."""
-    log_grown: Callable[[], None] = lambda: None
-    """Entries with about a megabyte have been applied since the last call."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
     require_capability: Callable[[Capability], None] = lambda capability: None
@@ -138,7 +136,6 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
-_GROWTH_STEP_BYTES: Final = 1 << 20
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
@@ -212,13 +209,7 @@ class Replica:
         self._is_behind = False
         """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
-        self._applied = AppliedEntries(raft.applied_index)
-        self._compaction_end = 0
-        """Index up to which the stored log is being deleted. 0 if it is not."""
-        self._must_shrink = False
-        """Whether the next step of the compaction makes the files of the log smaller."""
-        self._grown_bytes = 0
-        """Bytes of the entries that were applied since the last call of `Hooks.log_grown`."""
+        self.compaction = Compaction(raft=raft, log_store=log_store, writer=writer, space=space, guard=self._guarded)
         self._proposals.on_added = space.record_proposal
         space.measure_proposals, space.measure_growth = self._proposals.measure_bytes, log_store.measure_growth
         self._reads = BackgroundTasks()
@@ -697,57 +688,6 @@ class Replica:
         """Newest durable snapshot."""
         return self._raft.snapshot
 
-    def measure_log(self) -> tuple[int, int]:
-        """Return the commands and the bytes that were applied after the newest snapshot."""
-        return self._applied.measure_after(self._raft.snapshot.index if self._raft.snapshot else 0)
-
-    def measure_log_file(self) -> int:
-        """Return the size of the database of the log. Raises `OSError`."""
-        return self._log_store.path.stat().st_size
-
-    @property
-    def unused_log_bytes(self) -> int:
-        """Space of deleted entries that the log had at the start of this server."""
-        return self._log_store.unused_bytes
-
-    def can_shrink_log(self, meta: SnapshotMeta) -> bool:
-        """Return whether the entries after a snapshot are few enough to be copied at once."""
-        return self._applied.measure_after(meta.index)[1] <= self._compute_copy_limit()
-
-    def _compute_copy_limit(self) -> int:
-        # A small copy may fit into the write-ahead log even on a full disk.
-        return min(MAX_SHRINK_COPY, max(self.space.snapshot_bytes, MAX_SHRINK_COPY // 32))
-
-    def compact(self, meta: SnapshotMeta, trailing: int, *, shrinks: bool = False) -> bool:
-        """Delete the log entries that a durable snapshot covers, except the last `trailing` commands, within a limit in bytes.
-
-        Return False if further entries remain because followers need them. Call again later then.
-        With `shrinks`, also return the space to the file system, as far as `can_shrink_log` allows it.
-        """
-        limit = compute_trailing_limit(meta.size, self.space.spare_bytes + self._applied.measure_after(0)[1])
-        max_count = self._applied.count_by_bytes(meta.index, limit)
-        count = min(self._applied.count_by_commands(meta.index, trailing), max_count)
-        up_to = self._raft.compact(meta, count, max_count)
-        self._applied.discard(up_to)
-        self._must_shrink |= shrinks and up_to > 0
-        is_running, self._compaction_end = bool(self._compaction_end), up_to
-        if not is_running:
-            self._continue_compaction()
-        return up_to >= meta.index - count
-
-    def _continue_compaction(self) -> None:
-        end = self._compaction_end
-        if self._must_shrink:
-            self._must_shrink, limit = False, self._compute_copy_limit()
-            if self._applied.measure_after(end)[1] > limit:
-                # The writer need not count the entries. It can still shorten the write-ahead log.
-                limit = 0
-            self._writer.submit_deferred(lambda: self._log_store.shrink(end, limit), self._guarded(self._continue_compaction))
-        elif self._log_store.base_index < end or self._log_store.is_shrinking:
-            self._writer.submit_deferred(lambda: self._log_store.compact_step(end), self._guarded(self._continue_compaction))
-        else:
-            self._compaction_end = 0
-
     def restart_log_after(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Replace the stored log by an empty one that begins after a snapshot, then call `done`."""
         self._writer.submit(lambda: self._log_store.reset(meta), self._guarded(done))
@@ -831,7 +771,7 @@ class Replica:
                 if self._application is not None:
                     self._continue_application(self._to_apply[0], math.inf)
                 self._to_apply.clear()
-                self._applied = AppliedEntries(ready.install_snapshot.index)
+                self.compaction.forget_applied(ready.install_snapshot)
                 self._received_blocks.clear()
                 self._fail_waiting(OutcomeUnknown())
                 self.hooks.install_snapshot(ready.install_snapshot)
@@ -954,7 +894,7 @@ class Replica:
                 return self._continue_application(entry, deadline)
         elif self.is_leader and entry.term == self._raft.term:
             self._ready_term = entry.term
-        self._applied.add(0, len(entry.data))
+        self.compaction.record_applied(0, len(entry.data))
         return True
 
     def _may_be_old(self, entry: Entry) -> bool:
@@ -971,11 +911,7 @@ class Replica:
             if runtime.monotonic() >= deadline:
                 return False
         self._end_application()
-        self._applied.add(len(application.results), len(entry.data))
-        self._grown_bytes += len(entry.data)
-        if self._grown_bytes >= _GROWTH_STEP_BYTES:
-            self._grown_bytes = 0
-            self.hooks.log_grown()
+        self.compaction.record_applied(len(application.results), len(entry.data))
         self._proposals.applied(entry, application.results)
         return True
 
