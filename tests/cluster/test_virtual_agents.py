@@ -148,6 +148,20 @@ def test_request_times_out_in_virtual_time(tmp_path: Path) -> None:
         assert back_end.now() - started == pytest.approx(20, abs=0.01)
 
 
+def test_small_writes_do_not_wait_for_a_delayed_acknowledgement() -> None:
+    with (
+        run_virtual_agents(0) as back_end,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        back_end.connect(listener.getsockname()) as client,
+        listener.accept()[0] as server,
+    ):
+        # The kernel delays acknowledgements only after the first exchanges.
+        for sender, receiver in 20 * [(client, server), (server, client)]:
+            sender.sendall(b"head")
+            sender.sendall(b"body")
+            assert receiver.recv(100) == b"headbody"
+
+
 def test_agents_use_tls_between_each_other(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     certificate, key = authority.issue("rpc", "server.dc1.consul")

@@ -51,7 +51,7 @@ from discovery.telemetry import Logs
 from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
 from .virtual_disks import VirtualDisk
 from .virtual_links import Links
-from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop
+from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop, send_without_delay
 
 _ROUND_SECONDS: Final = 0.0001
 """Time that passes after each agent with work has had a turn. Gossip would ignore round trips that take no time."""
@@ -345,8 +345,6 @@ def _with_waiting(operation: Callable[..., Any]) -> Any:
                 event = select.POLLIN if isinstance(error, ssl.SSLWantReadError) else select.POLLOUT
             finally:
                 connection.settimeout(timeout)
-            # Unlike uvloop, the virtual loop leaves Nagle's algorithm on, and a delayed acknowledgement takes real time.
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             _wait_for_socket(connection, event)
 
     return call
@@ -578,6 +576,7 @@ class VirtualBackEnd(BackEnd):
         with contextlib.ExitStack() as stack:
             connection = stack.enter_context(_WaitingSocket(socket.AF_INET, kind))
             connection.settimeout(timeout if isinstance(timeout, int | float) else None)
+            send_without_delay(connection)
             if source_address:
                 connection.bind(source_address)
             connection.connect(address)

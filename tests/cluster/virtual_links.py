@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 from unittest import mock
 
 from .agents import Agent
-from .virtual_time import VirtualTimeLoop
+from .virtual_time import VirtualTimeLoop, send_without_delay
 
 Agents = Agent | Iterable[Agent]
 
@@ -248,6 +248,8 @@ class Links:
             self._unaccepted[_unmap(connection.getsockname()), _unmap(target)] = (back, link)
 
     def _register_accepted(self, connection: socket.socket, peer: Any) -> tuple[socket.socket, Any]:
+        # uvloop does this for each connection, but asyncio only if the listener was created with `IPPROTO_TCP`.
+        send_without_delay(connection)
         loop = asyncio._get_running_loop()
         is_linked = isinstance(loop, VirtualTimeLoop) and isinstance(peer, tuple)
         if is_linked and (links := self._unaccepted.pop((_unmap(peer), _unmap(connection.getsockname())), None)):

@@ -42,6 +42,12 @@ _MAX_BUSY_ITERATIONS: Final = 1_000_000
 """Iterations at one virtual moment that count as an endless loop. asyncio would catch the exception of pytest's timeout."""
 
 
+def send_without_delay(connection: socket.socket) -> None:
+    """Turn off Nagle's algorithm. It holds data back until an acknowledgement arrives, which can take 40 ms of real time."""
+    if connection.family != socket.AF_UNIX and connection.type == socket.SOCK_STREAM:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
 class _Selector(selectors.DefaultSelector):
     def __init__(self, on_idle: Callable[[float], None]) -> None:
         super().__init__()
