@@ -13,6 +13,7 @@ import msgspec
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
 from discovery.model import methods
+from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
@@ -209,13 +210,6 @@ class Server:
             is_leader=lambda: self.replica.is_leader,
         ).require
 
-    def _are_tokens_outdated(self) -> bool:
-        """Return whether the store may have revoked tokens. If it cannot follow the log, `acl.down_policy` decides."""
-        replica = self.replica
-        if replica.apply_failure:
-            return self._options.access.denies_in_outage
-        return replica.is_unreplayed or (replica.is_frozen and self._options.access.denies_in_outage)
-
     # --- Components ---
 
     def _create_group(self, storage: Storage) -> Group[ServerIdentityResolver]:
@@ -259,10 +253,20 @@ class Server:
             log=DecisionLog(runtime.time),
             uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
-            is_state_outdated=self._are_tokens_outdated,
+            find_source=lambda: replica.condition.tokens,
+            ask_leader=self._ask_leader_for_permissions,
             primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
             missing_copies=missing,
         )
+
+    async def _ask_leader_for_permissions(self, secret: str) -> Permissions:
+        """Raise `NoLeader` if there is none. The read is stale, so that a leader without a quorum still replies."""
+        replica = self.replica
+        # A follower with a full disk never forgets its leader.
+        if not (address := replica.leader_address) or replica.measure_silence() > replica.timings.election_timeout:
+            raise NoLeader
+        request = PermissionsRequest(datacenter=self._options.datacenter, token=secret, allow_stale=True)
+        return await replica.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))
 
     def _create_known_servers(self) -> KnownServers:
         return KnownServers(

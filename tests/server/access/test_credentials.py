@@ -302,7 +302,7 @@ async def test_stored_token_is_used_at_once_only_while_it_is_confirmed(options: 
 async def test_outdated_state_confirms_no_token(report_only: bool) -> None:
     options = AccessOptions(enabled=True, report_only=report_only)
     resolver = ServerIdentityResolver(
-        create_store(), options, datacenter="", log=DecisionLog(float), is_state_outdated=lambda: True
+        create_store(), options, datacenter="", log=DecisionLog(float), find_source=lambda: "refused"
     )
     with nullcontext() if report_only else pytest.raises(PermissionDenied):
         await resolver.resolve(TOKEN.secret)

@@ -10,6 +10,7 @@ import pytest
 from discovery.model import commands as c
 from discovery.raft.options import RECENT_BYTES
 from discovery.server.replication import log_retention
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.log_retention import AppliedEntries, LastSnapshot, StateSize, compute_trailing_limit
 from discovery.server.replication.log_writer import LogWriter
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -98,7 +99,7 @@ async def test_server_stops_if_an_old_entry_is_damaged(tmp_path: Path, monkeypat
         await only.restart()
         await wait_until(lambda: only.failures, "the failure")
         assert isinstance(only.failures.pop(), CorruptLog)
-        assert only.server.replica.stopped
+        assert only.server.replica.condition is Condition.STOPPED
 
 
 async def test_snapshot_waits_for_a_log_as_large_as_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

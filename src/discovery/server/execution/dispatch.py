@@ -10,7 +10,7 @@ Path of a request, after `sizes` has checked its fields, and `selection` has tak
 
 Consistency modes of reads (`Dispatcher.may_read`):
 
-- stale: any server replies at once from its own state. While it replays its log after a restart, the leader replies.
+- stale: any server replies at once from its own state, if its condition allows that (`replication.condition`).
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
   first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes. A follower
   executes a blocking query itself after it has caught up with the leader, so that identical ones share their results there.
@@ -38,6 +38,7 @@ from discovery.model.query import QueryResult, is_blocking, reduce_wait, resume_
 from discovery.model.sizes import is_small
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
@@ -141,12 +142,10 @@ class Dispatcher:
 
         A consistent read also needs `confirm_consistency`, called after its arrival.
         """
-        replica = self._replica
         if consistency == "leader":
-            return replica.has_valid_lease()
-        if replica.stopped:
-            return False
-        return consistency == "consistent" or not (replica.is_frozen or replica.is_recovering or self._never_had_leader())
+            return self._replica.has_valid_lease()
+        condition = self._replica.condition
+        return condition.stale_reads == "own" if consistency == "stale" else condition is not Condition.STOPPED
 
     async def wait_until_readable(self) -> None:
         """Wait until the leader may read in the default mode. Raises `NoLeader`."""
@@ -243,7 +242,7 @@ class Dispatcher:
         endpoint = self.endpoints[method]
         if endpoint.any_server:
             return await self._execute(self._execute_locally, method, request)
-        if self._replica.stopped:
+        if self._replica.condition is Condition.STOPPED:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
@@ -372,7 +371,7 @@ class Dispatcher:
             seconds = deadline - clock() if watches.restores == restores else 0
             return replace(request, max_query_time=max(1, int(seconds * 1e9)))
 
-        while not replica.stopped:
+        while replica.condition is not Condition.STOPPED:
             with suppress(NoLeader):
                 if is_leader := replica.leader_ready:
                     await self.wait_until_readable()
@@ -413,32 +412,35 @@ class Dispatcher:
     # --- Consistency ---
 
     async def _execute_stale(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        if self._never_had_leader():
-            raise NoLeader(self._no_leader_reason())
-        if self._replica.is_recovering:
+        replica = self._replica
+        if replica.condition.stale_reads == "leader":
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
             try:
                 return await self._execute_on_next_leader(method, request)
             except NoLeader:
-                if self._replica.is_recovering or self._replica.stopped or self._never_had_leader():
+                if replica.condition.stale_reads in ("leader", "refused"):
                     raise
-        if self._replica.is_frozen and self._replica.leader_address:
+        if replica.condition.stale_reads == "leader, or own":
             try:
-                return WatchedReply(await self._leader_link.call(self._replica.leader_address, method, request))
+                if (forwarded := await self._forward_to_leader(method, request, self._find_frozen_deadline())) is not None:
+                    return forwarded
             except NoLeader:
-                # The own state is old, but all that is left.
-                pass
-        if self._replica.is_frozen:
-            self._replica.has_outdated_readers = True
-        return await self._execute(self._read, method, request, "stale")
+                # The own state is all that is left, but a client must not go back to it from newer data.
+                if getattr(request, "min_query_index", 0) > self._store.index:
+                    raise
+        if replica.condition.stale_reads in ("leader", "refused"):
+            raise NoLeader(self._no_leader_reason())
+        reply = await self._execute(self._read, method, request, "stale")
+        # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
+        return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
 
-    def _never_had_leader(self) -> bool:
-        """Return whether this server has had no leader for long enough to apply its log. Its state may be arbitrarily old.
+    def _find_frozen_deadline(self) -> float:
+        """Return the time until which a stale read of a frozen replica waits for a leader.
 
-        If it cannot apply its log, its state remains old, and clients may read it.
+        It waits for an election only if the last leader has outlasted the state, because the state has missed nothing otherwise.
         """
-        replica = self._replica
-        return not replica.known_leader and (replica.never_had_leader or replica.is_unreplayed) and not replica.apply_failure
+        seconds = min(self._replica.last_contact(), self._hold_time) - self._replica.measure_silence()
+        return asyncio.get_running_loop().time() + seconds
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]

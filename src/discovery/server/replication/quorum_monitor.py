@@ -52,7 +52,7 @@ class QuorumMonitor:
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
             # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
-            has_leader = replica.known_leader and replica.last_contact() < 2 * _INTERVAL_SECONDS
+            has_leader = replica.known_leader and replica.measure_silence() < 2 * _INTERVAL_SECONDS
             if has_leader or not replica.configuration.voters():
                 self.reason, self._checks_without_clients = "", 0
             else:

@@ -51,9 +51,10 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
 from .compaction import Compaction
+from .condition import Condition
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
-from .log_writer import HANG_SECONDS, LogWriter
+from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
@@ -128,6 +129,13 @@ class Hooks(msgspec.Struct):
     """What `failed` causes, for the log."""
 
 
+class _ApplyFailure(msgspec.Struct):
+    """`advice` names the entry, and says what to do. The state was last known to be current at the monotonic `current_at`."""
+
+    advice: str
+    current_at: float
+
+
 class _PendingChange(msgspec.Struct):
     """Change of the Raft configuration that is in the log but not applied yet."""
 
@@ -136,6 +144,8 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
+_UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
+"""Age that is reported for a state that may have been frozen since before the start of this server."""
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
@@ -187,8 +197,6 @@ class Replica:
         writer.on_full = self._on_disk_full
         writer.on_writable = self._on_disk_writable
         writer.on_hang = self._on_disk_hang
-        self.has_outdated_readers = False
-        """Whether queries or caches may depend on a state that a hanging disk has frozen."""
         self.space = space
         self._store = store
         store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
@@ -198,7 +206,7 @@ class Replica:
         self._log = log
         self._loop = loop
         self.hooks = Hooks()
-        self.disks = DiskWatch(raft, space, lambda: not (self.apply_failure or self.is_unreplayed) and self.hooks.may_lead(), log)
+        self.disks = DiskWatch(raft, space, lambda: self.condition is Condition.CURRENT and self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
@@ -214,8 +222,7 @@ class Replica:
         space.measure_proposals, space.measure_growth = self._proposals.measure_bytes, log_store.measure_growth
         self._reads = BackgroundTasks()
         self._received_blocks = ReceivedBlocks(store.schema)
-        self.apply_failure = ""
-        """Why this server cannot apply the log, and what to do. It then returns only stale data. Empty: it can."""
+        self._failure: _ApplyFailure | None = None
         self.pause_index = 0
         """Entry after which a pass of apply ends, so that `hooks.applied` sees the state at exactly this index."""
         self._change_lock = asyncio.Lock()
@@ -229,11 +236,13 @@ class Replica:
         self._scheduled = False
         self._stopped = False
         self._started_at = runtime.monotonic()
-        self._last_recovered_index = raft.last_index
+        self.recovered_index = raft.last_index
+        """Last entry that was in the log at the start."""
         self._rebuilt_index = 0
         """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
+        self._noted_condition, self._condition_since = self.condition, self._started_at
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
 
@@ -245,6 +254,56 @@ class Replica:
     def stop(self) -> None:
         """Stop taking part in the cluster. Waiting calls fail with `OutcomeUnknown`."""
         self._halt(OutcomeUnknown("the server is shutting down"))
+
+    # --- Condition ---
+
+    @property
+    def condition(self) -> Condition:
+        """Whether the state follows the log. The module `condition` has the table of causes and of allowed reads."""
+        raft = self._raft
+        if self._stopped:
+            return Condition.STOPPED
+        if raft.installing is not None:
+            return Condition.CATCHING_UP
+        if self._failure is not None:
+            return Condition.CANNOT_APPLY
+        applied = raft.applied_index
+        is_replaying = applied < self.recovered_index and applied < raft.last_index
+        lacks_earlier_state = is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
+        if raft.leader_id is None and (lacks_earlier_state or not self._had_leader):
+            return Condition.STARTING if self._had_leader or self.recovered_index else Condition.NEW
+        if lacks_earlier_state:
+            return Condition.STALLED if self.space.is_full else Condition.CATCHING_UP
+        if (self.space.is_full or self._writer.hanging_seconds) and raft.role is not Role.LEADER:
+            return Condition.DISK_FULL if self.space.is_full else Condition.DISK_HANGS
+        return Condition.CURRENT
+
+    def _note_condition(self) -> None:
+        """Record when the condition has changed. If the state is frozen now, end the blocking queries and cached responses."""
+        condition = self.condition
+        if condition is not self._noted_condition:
+            self._noted_condition, self._condition_since = condition, runtime.monotonic()
+            if condition.is_frozen:
+                for _ in self._store.watches.fire_all():
+                    pass
+
+    def explain_condition(self) -> str:
+        """Return why this server cannot apply or write its log, and what to do. Empty: it can."""
+        return self._failure.advice if self._failure else self.space.describe()
+
+    def last_contact(self) -> float:
+        """Return the age of the state in seconds: the time since the last message from the leader. 0 on the leader itself.
+
+        Messages that cannot update the state do not count.
+        """
+        if self.is_leader:
+            return 0.0
+        failed_seconds = runtime.monotonic() - self._failure.current_at if self._failure else 0.0
+        return max(self.space.full_seconds, self._writer.hanging_seconds, failed_seconds, self.measure_silence())
+
+    def measure_silence(self) -> float:
+        """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
+        return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
 
     # --- Status ---
 
@@ -276,11 +335,6 @@ class Replica:
     def applied_index(self) -> RaftIndex:
         return RaftIndex(self._raft.applied_index)
 
-    @property
-    def replaying(self) -> bool:
-        """Whether the applied entries are still those that were in the log at the start."""
-        return self._raft.applied_index <= self._last_recovered_index
-
     def follower_state(self, server_id: ServerId) -> tuple[RaftIndex, float]:
         """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader.
 
@@ -307,17 +361,12 @@ class Replica:
     def seconds_since_contact(self, server_id: ServerId) -> float:
         """Return the seconds since the last Raft message of another server. Infinity if it does not send any to this one."""
         if server_id == self.leader_id and not self.is_leader:
-            return self.last_contact()
+            return self.measure_silence()
         return self.follower_state(server_id)[1]
 
     def term_at(self, index: RaftIndex) -> int:
         """Return the term of a log entry, or 0 if the entry is not in the log."""
         return self._raft.term_at(index) or 0
-
-    @property
-    def stopped(self) -> bool:
-        """Whether the replica has stopped or failed. Its state must not be read then."""
-        return self._stopped
 
     @property
     def is_leader(self) -> bool:
@@ -329,45 +378,13 @@ class Replica:
         return self._ready_term == self._raft.term and self._raft.role is Role.LEADER and not self._stopped
 
     @property
-    def is_frozen(self) -> bool:
-        """Whether the state falls behind that of the leader, because the disk is full or hangs.
-
-        All watches fire when this begins, because caches could otherwise return old data until it ends.
-        """
-        return (self.space.is_full or self._writer.hanging_seconds > 0) and not self.is_leader
-
-    @property
     def _may_tick(self) -> bool:
         """False for a follower with a full disk. It would start elections that it cannot finish, and refuse the leader."""
         return not self.space.is_full or self.is_leader
 
     @property
-    def is_unreplayed(self) -> bool:
-        """Whether a restarted server has had no leader yet, or has not applied the log of its last run."""
-        if self._had_leader:
-            return self._lacks_earlier_state()
-        return self._last_recovered_index > 0 and not self.known_leader
-
-    def _lacks_earlier_state(self) -> bool:
-        raft = self._raft
-        applied = raft.applied_index
-        is_replaying = applied < self._last_recovered_index and applied < raft.last_index
-        return is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
-
-    @property
-    def is_recovering(self) -> bool:
-        """Whether the state may be older than it once was: this server replays its log, is rebuilt, or loads a snapshot."""
-        return self._raft.installing is not None or (
-            self._lacks_earlier_state() and self.known_leader and not (self.apply_failure or self.space.is_full)
-        )
-
-    @property
     def known_leader(self) -> bool:
         return self._raft.leader_id is not None
-
-    @property
-    def never_had_leader(self) -> bool:
-        return not self._had_leader
 
     @property
     def leader_id(self) -> ServerId | None:
@@ -396,16 +413,6 @@ class Replica:
         read already.
         """
         return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(runtime.monotonic())
-
-    def last_contact(self) -> float:
-        """Return the seconds since the last message from the leader. 0 on the leader itself.
-
-        While the disk is full or hangs, messages of the leader do not update the state, and do not count.
-        """
-        if self.is_leader:
-            return 0.0
-        silent_seconds = runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
-        return max(self.space.full_seconds, self._writer.hanging_seconds, silent_seconds)
 
     async def wait_for_leadership_change(self, timeout: float) -> None:
         """Wait until the known leader changes or this server becomes a ready leader, but at most `timeout` seconds."""
@@ -534,22 +541,27 @@ class Replica:
     async def finish_replay(self) -> None:
         """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`.
 
-        Raises `NoLeader` if it makes no progress. A server without a vote never forgets its leader, that leader may be unable
-        to commit, and a disk can hang.
+        Raises `NoLeader` if it has stopped or makes no progress. A server without a vote never forgets its leader, that leader
+        may be unable to commit, and a disk can hang.
         """
         applied, deadline = -1, math.inf
-        while (self.is_recovering or (self.replaying and self._has_unapplied())) and not self._stopped:
+        while self.condition is Condition.CATCHING_UP or self._has_unapplied_old_entries():
             if applied != self._raft.applied_index:
                 applied, deadline = self._raft.applied_index, runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
             is_waiting = not (self._raft.installing or self._has_unapplied())
             if runtime.monotonic() > deadline or (is_waiting and self.last_contact() > self.timings.election_timeout):
                 raise NoLeader("this server lacks part of its state, and does not catch up at present; use another server")
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
+        if self._stopped:
+            raise NoLeader("this server has stopped")
         await self.finish_entry()
+
+    def _has_unapplied_old_entries(self) -> bool:
+        return self._raft.applied_index <= self.recovered_index and self._has_unapplied() and not self._stopped
 
     def _has_unapplied(self) -> bool:
         raft = self._raft
-        return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self.apply_failure
+        return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self._failure
 
     # --- Membership changes ---
 
@@ -675,7 +687,7 @@ class Replica:
         """Continue after the snapshot that replaced the state. The stored log must begin after it."""
         self._raft.snapshot_installed(meta)
         self._end_application()
-        self.apply_failure = ""
+        self._failure = None
         self._raft.set_electable(True)
         self._schedule()
 
@@ -714,7 +726,7 @@ class Replica:
     def _has_work(self) -> bool:
         """Return whether an iteration is needed. Most replies of followers need none: a quorum had replied before."""
         return (
-            self._raft.has_ready(write=not self._writer.busy, apply=not self.apply_failure)
+            self._raft.has_ready(write=not self._writer.busy, apply=not self._failure)
             or self._proposals.waiting
             or self._last_leadership != self._get_leadership()
         )
@@ -732,6 +744,7 @@ class Replica:
             self._apply()
             self._is_behind = self._raft.applied_index < self._raft.announced_commit
             self._check_leadership()
+            self._note_condition()
         except Exception as error:
             self.fail(error)
             return
@@ -783,7 +796,7 @@ class Replica:
                 self._reads.spawn(self._read_log(read))
 
     def _next_ready(self) -> Ready | None:
-        write, apply = not self._writer.busy, not (self._to_apply or self.apply_failure)
+        write, apply = not self._writer.busy, not (self._to_apply or self._failure)
         return self._raft.ready(write=write, apply=apply) if self._raft.has_ready(write=write, apply=apply) else None
 
     async def _read_log(self, read: LogRead) -> None:
@@ -861,7 +874,7 @@ class Replica:
     def _apply_entries(self, deadline: float) -> int | None:
         """Apply entries until `deadline`, and return the last applied index. None: the first entry needs another pass.
 
-        A pass never contains both recovered and new entries, so that `replaying` is the same for all of them. It also ends after
+        A pass never contains both recovered and new entries, so that `hooks.applied` can tell them apart. It also ends after
         an entry that took several passes, so that the reads that waited for it can run before the next one.
         """
         count, last = 0, None
@@ -877,7 +890,7 @@ class Replica:
                 break
             self._to_apply.popleft()
             count, last = count + 1, entry.index
-            if is_continued or last in (self._last_recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
+            if is_continued or last in (self.recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)
         return last
@@ -900,7 +913,7 @@ class Replica:
     def _may_be_old(self, entry: Entry) -> bool:
         """Return whether an entry may have been written before this server started."""
         is_catching_up = not self.is_leader and runtime.monotonic() - self._started_at < _CATCH_UP_SECONDS
-        return is_catching_up or entry.index <= self._last_recovered_index
+        return is_catching_up or entry.index <= self.recovered_index
 
     def _continue_application(self, entry: Entry, deadline: float) -> bool:
         """Begin or continue to execute the commands of an entry. Return whether it is finished."""
@@ -944,15 +957,17 @@ class Replica:
 
         Others may be able to apply the entry, so this server continues to store the log, and to vote. It must not lead.
         """
-        self.apply_failure = (
-            f"log entry {entry.index} of term {entry.term} cannot be applied, this server returns only stale data. If other "
+        advice = (
+            f"log entry {entry.index} of term {entry.term} cannot be applied, the state of this server is frozen. If other "
             "servers have a leader, stop this one, move its data_dir away and start it again. Otherwise save its data with "
             '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data; '
             "that loses all writes from this entry on"
         )
+        age = _UNKNOWN_AGE_SECONDS if self._may_be_old(entry) else 0.0
+        self._failure = _ApplyFailure(advice, runtime.monotonic() - age)
         self._log.critical(
             "failed to apply a log entry",
-            extra=fields(index=entry.index, term=entry.term, error=error, action=self.apply_failure),
+            extra=fields(index=entry.index, term=entry.term, error=error, action=advice),
             exc_info=error,
         )
         self._to_apply.clear()
@@ -1020,8 +1035,6 @@ class Replica:
         self._log.info("cluster leadership lost")
         self._leading_reported = False
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
-        if self.space.is_full:
-            self._fire_all_watches()
         self.hooks.leadership_lost()
 
     def _is_committed(self, index: int, term: int) -> bool:
@@ -1079,7 +1092,7 @@ class Replica:
         if self._stopped:
             return
         self.space.on_full()
-        self._fire_all_watches()
+        self._note_condition()
         self._fail_waiting(OutcomeUnknown(f"{self.space.describe()}; the write may still take effect"))
         if self.is_leader:
             try:
@@ -1090,21 +1103,11 @@ class Replica:
         self._schedule()
 
     def _on_disk_hang(self) -> None:
+        self._note_condition()
         seconds = self._writer.hanging_seconds
-        self.has_outdated_readers |= seconds == HANG_SECONDS
-        if self.is_frozen and not self._stopped:
-            if self.has_outdated_readers:
-                # Not each second: this also ends the blocking queries that were forwarded to the leader.
-                self.has_outdated_readers = False
-                self._fire_all_watches()
-            if seconds % 60 == 10:
-                text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
-                self._log.warning(text, extra=fields(seconds=seconds))
-
-    def _fire_all_watches(self) -> None:
-        """End all blocking queries and invalidate all cached responses, because the state no longer follows the log."""
-        for _ in self._store.watches.fire_all():
-            pass
+        if seconds % 60 == 10 and not (self.is_leader or self._stopped):
+            text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
+            self._log.warning(text, extra=fields(seconds=seconds))
 
     def _on_disk_writable(self) -> None:
         if not self._stopped:

@@ -24,6 +24,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
+from .condition import Condition
 from .log_retention import LastSnapshot, Situation, StateSize, decide_snapshot
 from .replica import MessageRefused, Replica
 
@@ -164,7 +165,7 @@ class Snapshots:
             now=now,
             last=self._last,
             state=self._measure_state(),
-            is_state_complete=not (replica.is_unreplayed or replica.is_applying),
+            is_state_complete=not (replica.condition.lacks_state or replica.is_applying),
             peak_bytes=self._peak_bytes,
             commands=commands,
             log_bytes=log_bytes,
@@ -186,7 +187,7 @@ class Snapshots:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
         async with self._lock:
             await self._prepare_capture()
-            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
+            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.condition is Condition.CANNOT_APPLY:
                 return
             started, share = runtime.monotonic(), self._estimate_share()
             try:
@@ -286,7 +287,7 @@ class Snapshots:
         return _IncomingSnapshot(self, self._replica, receiver, header)
 
     def _require_no_installation(self) -> None:
-        if self._replica.stopped:
+        if self._replica.condition is Condition.STOPPED:
             raise SnapshotRefused("the server has stopped")
         if self._installation is not None and not self._installation.done():
             raise SnapshotRefused("another snapshot is being installed")

@@ -13,6 +13,7 @@ from discovery.features.ranges.schema.leader import READ_TABLE, HandOverRequest
 from discovery.features.ranges.state import State
 from discovery.model.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
+from discovery.server.replication.condition import Condition
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -48,7 +49,7 @@ class Members:
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
-            is_replaying=replica.is_unreplayed or replica.is_recovering,
+            is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
         )
 
     def _measure_write_rate(self) -> float:
