@@ -147,7 +147,9 @@ class Server:
             tls, bind_address="" if is_any_address else options.bind_address, choose_cluster_id=self._choose_cluster_id
         )
         self._pool = RpcPool(self._dialer)
-        self._leader_link = LeaderForwarder(self._pool, datacenter=options.datacenter)
+        self._leader_link = LeaderForwarder(
+            self._pool, datacenter=options.datacenter, get_leader=lambda: self.replica.leader_address
+        )
 
         self._forwarder = DatacenterForwarder(self._dialer, rng, on_call=metrics.rpc_cross_dc.inc)
         wan_name = f"{options.node_name}.{options.datacenter}"

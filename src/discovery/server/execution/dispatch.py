@@ -390,6 +390,7 @@ class Dispatcher:
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
         # A suspended leader returns no error. The read would wait until gossip reports its failure, long after the election.
+        # A write must not move, and `transport.rpc.silent_servers` ends it.
         may_move = self._is_query(method) and not is_blocking(request)
         while not self._replica.leader_ready:
             address = self._replica.leader_address

@@ -20,7 +20,7 @@ from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
 from discovery.model.query import is_blocking
 from discovery.model.requests import QueryMeta, QueryOptions
-from discovery.tasks import cancel_task, load_module, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
@@ -86,6 +86,8 @@ class _Dial:
         self.callers = 0
         self.is_overtaken = False
         """Whether an attempt at another server has succeeded meanwhile."""
+        self.abort_reason = ""
+        """Why `RpcPool.disconnect` has ended the attempt."""
 
 
 class RpcPool:
@@ -108,6 +110,16 @@ class RpcPool:
         """Methods and requests that wait for memory. An equal one waits at once, so that the server executes it only once."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
+        self.writes: Counter[str] = Counter()
+        """Number of writes and batches in progress, by address."""
+        self.on_write: Callable[[str], None] = lambda address: None
+        """Called when one of them begins (`silent_servers`)."""
+        self.tasks = BackgroundTasks()
+        """Tasks that end with the pool."""
+
+    @property
+    def connect_seconds(self) -> float:
+        return self._dialer.connect_seconds
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request, timeout: float | None = None) -> Reply:
         """Call a method of the server at `ip:port`, and return the decoded reply.
@@ -159,6 +171,9 @@ class RpcPool:
     ) -> Reply:
         """Work like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `LimitReached`."""
         connection = self._connections.get(address)
+        if method.write:
+            self.writes[address] += 1
+            self.on_write(address)
         try:
             async with asyncio.timeout(timeout):
                 connection = connection or await self._connect(address)
@@ -170,6 +185,11 @@ class RpcPool:
         except TimeoutError as error:
             sent = connection is not None
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
+        finally:
+            if method.write:
+                self.writes[address] -= 1
+                if not self.writes[address]:
+                    del self.writes[address]
         if len(reply) > _SHORT_REPLY_BYTES and (backlog := caller_backlog.get()) is not None:
             backlog.count_forwarded(len(reply))
         try:
@@ -232,11 +252,18 @@ class RpcPool:
         except protobuf.InvalidMessage as error:
             raise RpcError(f"invalid reply: {error}") from error
 
-    def disconnect(self, address: str) -> None:
-        """Close the connection to a server that has failed, so that its calls fail at once."""
+    def disconnect(self, address: str, reason: str = "") -> None:
+        """Close the connection to a server that has failed, so that its calls fail at once.
+
+        With a `reason`, the errors have that text, and the calls that still wait for the connection fail too.
+        """
         connection = self._connections.pop(address, None)
         if connection is not None:
+            connection.abort_reason = reason
             connection.transport.abort()
+        if reason and (dial := self._dials.pop(address, None)):
+            dial.abort_reason = reason
+            cancel_task(dial.task)
 
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""
@@ -251,6 +278,7 @@ class RpcPool:
             connection.close()
             connection.transport.abort()
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
+        await self.tasks.cancel_all()
 
     async def _connect(self, address: str) -> "ServerConnection":
         """Return a new connection. Share the attempt if another caller is connecting to this server."""
@@ -268,6 +296,8 @@ class RpcPool:
         except asyncio.CancelledError:
             if self._closed:
                 raise NoReply(address, sent=False, reason="the pool is closed") from None
+            if dial.abort_reason and (caller := asyncio.current_task()) and not caller.cancelling():
+                raise NoReply(address, sent=False, reason=dial.abort_reason) from None
             raise
         finally:
             dial.callers -= 1
@@ -386,6 +416,8 @@ class ServerConnection(MultiplexedConnection):
         self.subscription_refusal = ""
         """Error with which the server has shown that it has no subscriptions."""
         self.received_bytes = 0
+        self.abort_reason = ""
+        """Why this agent has ended the connection."""
         self._readers: dict[int, ReplyReader[Any]] = {}
         self._max_reply = max_reply
         self._on_unusable = on_unusable
@@ -542,7 +574,7 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason, sent = (str(exc) if exc else "EOF") + self._refusal_hint, True
+        reason, sent = self.abort_reason or (str(exc) if exc else "EOF") + self._refusal_hint, True
         if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
             # In TLS 1.3, the client sends before the server has checked its certificate (RFC 8446, section 4.4.2.4).

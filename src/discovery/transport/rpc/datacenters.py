@@ -23,7 +23,7 @@ from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
-from .forwarder import ServerList, compute_timeout, parse_error
+from .forwarder import ServerList, compute_timeout, parse_error, watch_silent_servers
 from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")
@@ -133,6 +133,7 @@ class _Route:
         self.dialer = dialer
         self.pool = RpcPool(dialer)
         self.servers = ServerList(rng)
+        watch_silent_servers(self.pool, self.servers, datacenter, self.servers.demote)
         self._round_trip_seconds = 0.0
         """Duration of the fastest call. 0 before the first reply."""
         self._probe_request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)

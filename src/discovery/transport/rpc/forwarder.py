@@ -49,6 +49,7 @@ from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
+from .silent_servers import SilentServers
 from .subscriptions import HEARTBEAT_SECONDS, SubscriptionClient
 
 T = TypeVar("T")
@@ -161,6 +162,25 @@ class ServerList:
         self._rng.shuffle(self._addresses)
 
 
+def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
+    """End the writes at a silent server of `datacenter` when one of the other `servers` names another leader."""
+    request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
+    failures = 0
+
+    async def find_leader(silent: str) -> str:
+        nonlocal failures
+        leader = ""
+        # Only one server is asked at a time, because each agent of the datacenter may do so, and needs a connection for it.
+        if others := [each for each in servers.in_order() if each != silent]:
+            with suppress(RpcError, NoReply):
+                timeout = REFRESH_SECONDS + 2 * pool.connect_seconds
+                leader = await pool.call(others[failures % len(others)], STATUS_LEADER, request, timeout)
+        failures += not leader
+        return leader
+
+    pool.on_write = SilentServers(pool, find_leader, on_given_up).watch
+
+
 class _StaleWatchers:
     """Stale blocking queries, which would wait without an error at a server that is silent or cut off from the others.
 
@@ -265,15 +285,19 @@ class Forwarder(_Sender):
         self._leader = LeaderLookup(pool, servers, datacenter)
         self._subscriptions = SubscriptionClient(pool)
         self._stale_watchers = _StaleWatchers(self._subscriptions, servers, rng)
+        watch_silent_servers(pool, servers, datacenter, self._avoid)
 
     async def close(self) -> None:
         await self._stale_watchers.tasks.cancel_all()
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
+        self._avoid(address)
+        self._pool.disconnect(address)
+
+    def _avoid(self, address: str) -> None:
         self._servers.demote(address)
         self._leader.forget(address)
-        self._pool.disconnect(address)
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._call_within(self._hold_time, method, request)
@@ -440,7 +464,16 @@ def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "Di
 
 
 class LeaderForwarder(_Sender):
-    """Forwards the requests of a follower to the leader."""
+    """Forwards the requests of a follower to the leader. `get_leader` returns the address of the leader that it knows."""
+
+    def __init__(self, pool: RpcPool, *, datacenter: str, get_leader: Callable[[], str] = lambda: "") -> None:
+        super().__init__(pool, datacenter=datacenter)
+
+        async def find_leader(_silent: str) -> str:
+            return get_leader()
+
+        silent_servers = SilentServers(pool, find_leader)
+        pool.on_write = lambda address: silent_servers.watch(address, is_leader=address == get_leader())
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a method on the leader at `ip:port`. Raises `DiscoveryError`."""
