@@ -1,8 +1,13 @@
 """Data directories and backups across releases."""
 
 import json
+from base64 import b64decode
+from functools import partial
+from pathlib import Path
 
-from tests.cluster.agents import Agent
+import pytest
+
+from tests.cluster.agents import Agent, until
 
 from . import sample_data
 from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
@@ -33,3 +38,28 @@ def test_data_directory_of_later_release_stops_the_start(server: Agent) -> None:
     assert server.start().wait() == 1
     assert "has format 99, expected 1; use the release that wrote it" in server.log()
     assert not (server.data_dir / "raft").exists()
+
+
+@pytest.mark.long
+def test_both_releases_read_and_write_one_history(tmp_path: Path, previous: Release) -> None:
+    agent = Agent(tmp_path, "s1", "-server", "-bootstrap", '-hcl=history { retention = "1d" kv_prefixes = ["app/"] }')
+    written: list[bytes] = []
+
+    def is_recorded() -> bool:
+        return [b64decode(row["Value"]) for row in agent.http("GET", "/v1/history/kv?key=app/a")["Rows"]] == written[::-1]
+
+    def is_erased(key: str) -> bool:
+        return bool(agent.http("GET", f"/v1/history/erasure?key={key}")["Erased"])
+
+    try:
+        for number, release in enumerate((previous, CURRENT, previous, CURRENT)):
+            release.start(agent)
+            written.append(b"%d" % number)
+            assert agent.put("app/a", written[-1])
+            until(is_recorded, "all versions")
+            # An erasure copies all other rows, with their checksums.
+            agent.http("PUT", f"/v1/history/erasure?key=app/other{number}")
+            until(partial(is_erased, f"app/other{number}"), "the erasure")
+            until(is_recorded, "all versions after the erasure")
+    finally:
+        agent.kill()
