@@ -36,7 +36,7 @@ from discovery.model.redaction import Redactor
 from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
-from discovery.storage.errors import StorageError
+from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
 from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.tasks.response_memory import get_response_memory
@@ -59,7 +59,7 @@ from .features import EnabledFeatures
 from .forwarding.client import ClientMode
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
-from .identity import DataDirectory, create_volatile_node_id
+from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 from .lookups import LookupDelegate
@@ -375,14 +375,18 @@ class Agent:
                 directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
             else:
                 directory = data_dir / "raft"
+            try:
+                storage = await asyncio.to_thread(
+                    open_storage, self._schema, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None
+                )
+            except DataDirectoryOwnerMismatch as error:
+                raise StartFailed(explain_other_owner(directory.parent, self.node_id, error.owner)) from None
             return ServerMode(
                 self._schema,
                 options,
                 self.node_id,
                 directory,
-                await asyncio.to_thread(
-                    open_storage, self._schema, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None
-                ),
+                storage,
                 self.gossip,
                 access=self.access,
                 tls=tls,
