@@ -1,6 +1,5 @@
 """`acl bootstrap`, `init`, `reset`, `set-agent-token` and `translate-rules`."""
 
-import re
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -14,12 +13,12 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_value, require_arguments
+from discovery.model.error_texts import find_reset_index
 from discovery.storage.files import atomic_write
 
 _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"
 _BOOTSTRAP_ERROR: Final = "Failed ACL bootstrapping"
 _RESET_FILE: Final = "acl-bootstrap-reset"
-_RESET_INDEX: Final = re.compile(r"reset index: (\d+)")
 _ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
 _MANAGEMENT_POLICY: Final = "00000000-0000-0000-0000-000000000001"
 
@@ -147,11 +146,11 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
         token = client.put(_BOOTSTRAP_PATH).json()
         return token
     except StatusError as error:
-        index = _RESET_INDEX.search(error.text)
+        index = find_reset_index(error.text)
         if error.status != 403 or index is None:
             raise
     try:
-        atomic_write(file, index[1].encode(), 0o666)
+        atomic_write(file, index.encode(), 0o666)
     except OSError as error:
         raise CommandError(f"Error writing the reset file: {format_file_error('open', error)}") from None
     try:

@@ -14,6 +14,7 @@ from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
@@ -197,7 +198,7 @@ def _find_method(service: AclService, name: str) -> AuthMethod:
     """Return the auth method for a login. Raises `DiscoveryError`."""
     method = service.acl.auth_methods.rows.get(fold(name))
     if method is None:
-        raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403)
+        raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
     _check_locality(service, method)
     return method
 

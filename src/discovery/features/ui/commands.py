@@ -13,6 +13,7 @@ from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.records import SERF_CHECK_ID
 
 from .schema import DEGRADED, DOWN
@@ -93,7 +94,7 @@ def _read_report(client: Client) -> _Json:
 def _describe_failure(error: RequestError) -> str:
     if isinstance(error, StatusError) and error.status == 404:
         return "The agent does not have the summary of services. It must be a release of discovery after 0.2."
-    if isinstance(error, StatusError) and error.text.startswith(("No known Consul servers", "rpc error getting client")):
+    if isinstance(error, StatusError) and error.kind in (ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE):
         return f'The agent cannot reach a server: {error.text}. Run "discovery doctor" on its machine, and on a server.'
     return f"The state cannot be read: {error}"
 

@@ -16,7 +16,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.explain import Source
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnchecked, TokenUnknown
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, TokenRow
 from discovery.model.errors import DiscoveryError, NoLeader
@@ -144,9 +144,9 @@ class ServerIdentityResolver:
         source = self._find_source()
         may_use_store = source == "own" or (source == "leader, or own" and not self._options.denies_in_outage)
         if not (may_use_store or self._options.report_only):
-            raise PermissionDenied(
-                "Permission denied: the token cannot be checked, because this server has not applied its log, which needs a"
-                " leader. Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
+            raise TokenUnchecked(
+                "this server has not applied its log, which needs a leader."
+                " Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
             )
 
     def find(self, secret: str) -> Identity:

@@ -11,6 +11,7 @@ import msgspec
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
 from discovery.model.acl import TokenRow
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.query import QueryResult
@@ -30,6 +31,7 @@ QueryT = TypeVar("QueryT", bound=QueryOptions)
 
 class AclDisabled(DiscoveryError):
     status = 401
+    kind = ErrorKind.ACL_DISABLED
 
     def __init__(self) -> None:
         super().__init__("ACL support disabled")

@@ -11,6 +11,7 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
@@ -179,7 +180,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
     row = service.acl.tokens.rows.get(given.accessor_id)
     if row is None or is_expired(row, runtime.time()):
         if service.is_primary:
-            raise DiscoveryError("token does not exist: ACL not found", status=403)
+            raise DiscoveryError("token does not exist: ACL not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
     if row.auth_method:
         raise InvalidRequest("Cannot clone a token created from an auth method")

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from discovery.model import methods
 from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
@@ -238,7 +239,7 @@ class Dispatcher:
         if method not in self.endpoints:
             await self._load_method(method)
             if method not in self.endpoints:
-                raise RequestFailed(f"rpc: can't find method {method}")
+                raise RequestFailed(f"rpc: can't find method {method}", kind=ErrorKind.UNKNOWN_METHOD)
         endpoint = self.endpoints[method]
         if endpoint.any_server:
             return await self._execute(self._execute_locally, method, request)

@@ -23,6 +23,7 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.capabilities import is_unavailable
 from discovery.model.commands import OriginChange
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.model.replication import Origin, ReplicationReport
@@ -235,7 +236,7 @@ class Primary:
         try:
             token = await self._fetch_token(ANONYMOUS_SECRET)
         except DiscoveryError as error:
-            if "ACL support disabled" in error.text:
+            if error.kind is ErrorKind.ACL_DISABLED:
                 return []
             # A refusal would count as one of the client's token.
             if not is_refusal(error):

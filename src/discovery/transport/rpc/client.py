@@ -16,6 +16,8 @@ from typing import Any, Final, Generic
 
 import msgspec
 
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import is_from_consul, read_kind
 from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
 from discovery.model.query import is_blocking
@@ -49,16 +51,21 @@ _MAX_IDLE_SECONDS: Final = 120.0
 
 
 class RpcError(Exception):
-    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0."""
+    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0.
 
-    def __init__(self, text: str, status: int = 0) -> None:
+    `sent_kind` is the name of its kind in the reply. Consul and release 0.3.0 send none.
+    """
+
+    def __init__(self, text: str, status: int = 0, sent_kind: str = "") -> None:
         super().__init__(text)
         self.status = status if is_client_status(status) else 0
         self.text = text
+        self.sent_kind = sent_kind
+        self.kind = read_kind(sent_kind, text, status)
 
     def copy(self) -> "RpcError":
         """Return an equal error without a traceback, which would refer to the object that stores the error."""
-        return RpcError(self.text, self.status)
+        return RpcError(self.text, self.status, self.sent_kind)
 
 
 class NoReply(Exception):
@@ -218,7 +225,7 @@ class RpcPool:
                     await connection.call(next(self._sequence_numbers), _OWN_METHOD, msgpack_rpc.EMPTY_BODY)
                     connection.is_consul = False
                 except RpcError as error:
-                    connection.is_consul = error.text.startswith(f"rpc: can't find method {_OWN_METHOD}")
+                    connection.is_consul = is_from_consul(error.text, _OWN_METHOD)
                 except NoReply as error:
                     raise NoReply(error.address, sent=False, reason=error.reason) from None
             return connection.is_consul
@@ -232,14 +239,14 @@ class RpcPool:
             try:
                 reply = await consul_servers.CALLS[method](send, request)
             except RpcError as error:
-                if not consul_servers.is_unknown_kind(method, error.text):
+                if error.kind is not ErrorKind.UNKNOWN_ENTRY_KIND or method not in consul_servers.ENTRY_READS:
                     raise
                 reply = await consul_servers.read_unknown_kind(request)
             return await asyncio.to_thread(consul_forms.to_record, reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
         except RequestFailed as error:
-            raise RpcError(error.text, error.status) from None
+            raise RpcError(error.text, error.status, error.kind) from None
 
     async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
         """Transfer the leadership in the datacenter of this server. Consul's request cannot name another one."""
@@ -388,7 +395,7 @@ class ReplyReader(Generic[Reply]):
             message = self._messages.popleft()
             header = msgpack_rpc.read_reply_header(message.header)
             if header.error:
-                raise RpcError(header.error, header.status)
+                raise RpcError(header.error, header.status, header.kind)
             return go_msgpack.decode(message.body, self._reply_type)
         except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
             raise RpcError(f"codec.decoder: {error}") from error
@@ -413,7 +420,7 @@ class ServerConnection(MultiplexedConnection):
         self.is_consul: bool | None = None
         """Whether the server is Consul. None: no call has needed to know it."""
         self.identifying = asyncio.Lock()
-        self.subscription_refusal = ""
+        self.subscription_refusal: RpcError | None = None
         """Error with which the server has shown that it has no subscriptions."""
         self.received_bytes = 0
         self.abort_reason = ""
@@ -488,7 +495,7 @@ class ServerConnection(MultiplexedConnection):
             raise self._abort(f"expected reply {number}, got {header.seq}")
         if header.error:
             self._end_stream(stream_id)
-            raise RpcError(header.error, header.status)
+            raise RpcError(header.error, header.status, header.kind)
         if stream_id in self._streams:
             self._reuse_stream(stream_id)
         return message.body

@@ -17,11 +17,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import (
     CertificateRateExceeded,
     DiscoveryError,
     InvalidRequest,
-    Moved,
     NoLeader,
     NoServers,
     NotFound,
@@ -64,8 +64,6 @@ MOVE_SECONDS = 300.0
 """Age from which a subscription moves to the server of the other requests, so that a restarted server gets its share."""
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
-_NOT_FOUND_TEXTS: Final = ("Query not found", "Intention not found")
-_REFUSALS: Final = ("Permission denied", "ACL not found")
 log = logging.getLogger(__name__)
 
 REFRESH_SECONDS: Final = 1.0
@@ -225,7 +223,7 @@ class _StaleWatchers:
         try:
             await self._subscriptions.require_heartbeats(address, lambda: bool(self._callbacks[address]))
         except RpcError as error:
-            return isinstance(parse_error(error.text, error.status), NoLeader)
+            return error.kind is ErrorKind.NO_LEADER
         except NoReply:
             return True
         return False
@@ -399,9 +397,9 @@ class Forwarder(_Sender):
             except RpcError as error:
                 if error.status == ViewInvalid.status:
                     raise ViewInvalid(error.text) from None
-                if isinstance(parse_error(error.text, error.status), NoLeader | RequestLimitExceeded):
+                if isinstance(convert_error(error), NoLeader | RequestLimitExceeded):
                     self._servers.demote(address)
-                raise parse_error(error.text, error.status) from None
+                raise convert_error(error) from None
             except NoReply as error:
                 self._servers.demote(address)
                 raise RequestFailed(f"rpc error getting client: {error}") from None
@@ -456,8 +454,9 @@ def _limit_wait(request: Any) -> Any:
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
     """Return the error for the caller, or `_Retry` if the request may be sent again."""
     if isinstance(error, RpcError):
-        parsed = parse_error(error.text, error.status)
-        return _Retry(RemoteError(error.text), pause=True) if isinstance(parsed, NoLeader) else parsed
+        if error.kind is ErrorKind.NO_LEADER:
+            return _Retry(RemoteError(error.text, kind=error.kind), pause=True)
+        return convert_error(error)
     if method.write and error.sent:
         return OutcomeUnknown(f"rpc error making call: {error}")
     return _Retry(RequestFailed(f"rpc error getting client: {error}"), pause=False)
@@ -519,24 +518,20 @@ def compute_timeout(request: Any) -> float:
     return _CALL_TIMEOUT_SECONDS
 
 
-def parse_error(text: str, status: int = 0) -> DiscoveryError:
-    """Return the error that a server returned as text. Each server that forwarded it may have added a prefix.
-
-    `status` is that of `RpcError`.
-    """
-    if status in (InvalidRequest.status, Moved.status):
-        # The text may quote the request, so its words must not decide.
-        return RemoteError(text, status=status)
-    for not_found_text in _NOT_FOUND_TEXTS:
-        if text.endswith(not_found_text):
-            return NotFound(not_found_text)
-    if "No cluster leader" in text:
-        return NoLeader()
-    if text.endswith(str(CertificateRateExceeded())):
-        return CertificateRateExceeded()
-    if "rate limit exceeded" in text:
-        return RequestLimitExceeded(needs_leader="by the leader" in text)
-    return RemoteError(text, status=403 if any(refusal in text for refusal in _REFUSALS) else status or None)
+def convert_error(error: RpcError) -> DiscoveryError:
+    """Return the error for the caller. It has the kind that the server has reported."""
+    match error.kind:
+        case ErrorKind.QUERY_NOT_FOUND:
+            return NotFound("Query not found", kind=error.kind)
+        case ErrorKind.INTENTION_NOT_FOUND:
+            return NotFound("Intention not found", kind=error.kind)
+        case ErrorKind.NO_LEADER:
+            return NoLeader()
+        case ErrorKind.CERTIFICATE_LIMIT:
+            return CertificateRateExceeded()
+        case ErrorKind.REQUEST_LIMIT | ErrorKind.LEADER_REQUEST_LIMIT:
+            return RequestLimitExceeded(needs_leader=error.kind is ErrorKind.LEADER_REQUEST_LIMIT)
+    return RemoteError(error.text, status=error.status or None, kind=error.kind)
 
 
 async def as_discovery_errors(call: Awaitable[T]) -> T:
@@ -544,6 +539,6 @@ async def as_discovery_errors(call: Awaitable[T]) -> T:
     try:
         return await call
     except RpcError as error:
-        raise parse_error(error.text, error.status) from None
+        raise convert_error(error) from None
     except NoReply as error:
         raise RequestFailed(f"rpc error getting client: {error}") from None

@@ -10,9 +10,8 @@ from discovery.cli.output import get_status
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
-from discovery.model.capabilities import is_unavailable
 from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
-from discovery.model.errors import RequestFailed
+from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.model.records import COMMITS_STALLED, NO_INCOMING_CONNECTIONS
 from discovery.model.server_members import is_read_replica
 
@@ -87,7 +86,7 @@ def _check_commits(target: Target) -> Findings:
     try:
         servers = target.client.get("/v1/operator/raft/configuration").json()["Servers"]
     except StatusError as error:
-        if "No cluster leader" not in error.text:
+        if error.kind is not ErrorKind.NO_LEADER:
             raise
         # A leader executes no request until it has committed an entry of its own term.
         yield Finding(Level.ERROR, f"The leader executes no requests: {error.text}.", action)
@@ -122,7 +121,7 @@ def _read_if_supported(target: Target, path: str) -> Any:
     try:
         return target.client.get(path).json()
     except StatusError as error:
-        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
+        if error.status == 404 or error.kind in UNAVAILABLE_KINDS:
             return None
         raise
 

@@ -27,7 +27,8 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.features.etcd.validation import read_retention
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address
 from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
 from discovery.server.context import ServerContext
@@ -351,7 +352,6 @@ def _may_have_pairs(result: o.Result) -> bool:
 
 def _convert_error(error: DiscoveryError) -> o.Failure:
     """Return an error with the status UNAVAILABLE, after which clients do not repeat a write."""
-    # Errors of the leader arrive as text.
-    if isinstance(error, OutcomeUnknown) or error.text.endswith(OutcomeUnknown().text):
+    if error.kind is ErrorKind.OUTCOME_UNKNOWN:
         return errors.TIMEOUT_LEADER_FAILURE
     return o.Failure(errors.TIMEOUT.status, f"etcdserver: {error.text}")
