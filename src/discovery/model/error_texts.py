@@ -61,6 +61,9 @@ _FAILURES: Final = {
 }
 """Patterns of the other kinds. The first one that matches counts."""
 
+NO_INCOMING_CONNECTIONS: Final = "none of them connects to this server"
+"""Part of the reason for a missing leader, by which `doctor` recognizes a closed server port."""
+
 _KINDS: Final = {kind.value: kind for kind in ErrorKind}
 
 
@@ -79,6 +82,16 @@ def find_kind(text: str, status: int = 0) -> ErrorKind:
 def is_from_consul(text: str, own_method: str) -> bool:
     """Return whether the error for a method that all our releases have is the reply of a Consul server."""
     return text.startswith(f"rpc: can't find method {own_method}")
+
+
+def reports_closed_port(text: str) -> bool:
+    """Return whether a server without a leader says that no other server connects to it."""
+    return find_kind(text) is ErrorKind.NO_LEADER and NO_INCOMING_CONNECTIONS in text
+
+
+def reports_unreachable_server(text: str) -> bool:
+    """Return whether a server without a leader says that it cannot reach another server."""
+    return find_kind(text) is ErrorKind.NO_LEADER and "cannot be reached" in text
 
 
 def find_reset_index(text: str) -> str | None:

@@ -5,8 +5,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.records import NO_INCOMING_CONNECTIONS
 from discovery.model.server_members import is_placeholder
 from discovery.telemetry import fields
 from discovery.transport.rpc.client import NoReply, RpcError

@@ -12,7 +12,8 @@ from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
-from discovery.model.records import COMMITS_STALLED, NO_INCOMING_CONNECTIONS
+from discovery.model.error_texts import reports_closed_port, reports_unreachable_server
+from discovery.model.records import COMMITS_STALLED
 from discovery.model.server_members import is_read_replica
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
@@ -165,12 +166,12 @@ def _check_states(target: Target) -> Findings:
 def _explain_missing_leader(target: Target) -> Finding:
     reason = target.read_leader_error()
     text = "The cluster has no leader." + (f' A request fails with "{reason}".' if reason else "")
-    if NO_INCOMING_CONNECTIONS in reason or has_closed_port(target):
+    if reports_closed_port(reason) or has_closed_port(target):
         return Finding(Level.ERROR, text, "Open the server port of each server in its firewall.", is_symptom=True)
     peers: list[str] = target.client.get("/v1/status/peers").json() or []
     if not peers:
         action = f"{_CHECK_JOIN} Check bootstrap_expect."
-        if "cannot be reached" in reason:
+        if reports_unreachable_server(reason):
             action = "Start the server that cannot be reached. If it runs, open that TCP port in its firewall."
         return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", action)
     errors = try_connections(split_address(peer, Ports().server) for peer in peers)
