@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent, Cluster, running, until
 
 from . import sample_data
 from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
@@ -24,6 +24,18 @@ def test_data_directory_survives_upgrade_and_rollback(server: Agent, previous: R
     server.http("DELETE", "/v1/kv/?recurse")
     server.http("PUT", "/v1/snapshot", backup)
     sample_data.verify(server, old | new)
+
+
+@pytest.mark.long
+def test_servers_that_are_killed_together_keep_their_votes_in_the_other_release(tmp_path: Path, previous: Release) -> None:
+    cluster = Cluster(tmp_path, 3)
+    for number, release in enumerate((previous, CURRENT, previous, CURRENT)):
+        for server in cluster.servers:
+            server.prefix = release.prefix
+        with running(cluster):
+            until(partial(cluster.servers[0].put, f"key{number}", b""), "a write")
+            assert len(cluster.leader().http("GET", "/v1/kv/key?keys")) == number + 1
+    assert not list(tmp_path.glob("*/raft/damaged-*"))
 
 
 def test_backup_of_previous_release_is_restored(server: Agent) -> None:
