@@ -12,6 +12,7 @@ from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
+from discovery.cli.revocations import describe_remains, has_management_policy
 from discovery.cli.values import read_value, require_arguments
 from discovery.model.error_texts import find_reset_index
 from discovery.storage.files import atomic_write
@@ -20,7 +21,11 @@ _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"
 _BOOTSTRAP_ERROR: Final = "Failed ACL bootstrapping"
 _RESET_FILE: Final = "acl-bootstrap-reset"
 _ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
-_MANAGEMENT_POLICY: Final = "00000000-0000-0000-0000-000000000001"
+
+_NOT_DELETED: Final = (
+    'Tokens with other policies remain, including those with acl = "write", and so do the local tokens of other datacenters.\n'
+    "A secret in acl.tokens.initial_management that no leader has used yet becomes a management token when its server leads."
+)
 
 _TOKEN_TYPES: Final = {
     "default": "default",
@@ -122,21 +127,29 @@ def _reset(args: Arguments) -> None:
     with error_context(_BOOTSTRAP_ERROR):
         token = _bootstrap_again(client, Path(args.text("data-dir")) / _RESET_FILE)
         client = _authorize(client, token)
-        others = [
-            item["AccessorID"]
-            for item in client.get("/v1/acl/tokens").json()
-            if item["AccessorID"] != token["AccessorID"]
-            and any(policy["ID"] == _MANAGEMENT_POLICY for policy in item.get("Policies") or ())
-        ]
+        roles = {role["ID"] for role in client.get("/v1/acl/roles").json() if has_management_policy(role)}
+        listed = [item for item in client.get("/v1/acl/tokens").json() if item["AccessorID"] != token["AccessorID"]]
+    others = [item["AccessorID"] for item in listed if has_management_policy(item)]
+    through_roles = [
+        item["AccessorID"]
+        for item in listed
+        if not has_management_policy(item) and any(role["ID"] in roles for role in item.get("Roles") or ())
+    ]
+    notes = []
     lines = format_token(token, False)
     if args.flag("revoke"):
         with error_context("Error deleting a management token"):
+            notes = [describe_remains(client), _NOT_DELETED]
             for accessor in others:
                 client.delete(f"/v1/acl/token/{accessor}")
         lines += [f"Deleted management token {accessor}" for accessor in others]
     elif others:
         lines += ["These management tokens remain valid. Delete them with -revoke or `acl token delete`:", *others]
     print_result(args, "\n".join(lines), {"Token": token, "OtherManagementTokens": others, "Revoked": args.flag("revoke")})
+    if through_roles:
+        notes += ["Warning: these tokens keep all rights through a role. Delete them with `acl token delete`:", *through_roles]
+    for note in notes:
+        print(note, file=sys.stderr)
 
 
 def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
@@ -156,13 +169,15 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
     try:
         token = client.put(_BOOTSTRAP_PATH).json()
     except StatusError as error:
-        file.unlink(missing_ok=True)
         if error.status != 403:
             raise
         leader = client.get("/v1/status/leader").json()
         raise CommandError(
             f"{_BOOTSTRAP_ERROR}: the leader did not find {file}. Run this command on the leader, {leader}, with its data_dir."
         ) from None
+    finally:
+        # While the file exists, any caller can get a management token.
+        file.unlink(missing_ok=True)
     return token
 
 

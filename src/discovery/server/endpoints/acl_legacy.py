@@ -59,6 +59,8 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         await asyncio.to_thread(translate, given.rules)
         await service.server.replica.finish_entry()
     existing = service.acl.find_token(given.id) if given.id else None
+    if existing is not None and (request.op == "delete" or given.type == CLIENT):
+        await service.server.access_duty.revocations.record(existing, is_deleted=request.op == "delete")
     if request.op == "delete":
         if existing is not None:
             await service.server.propose(AclDelete(tokens=[existing.accessor]))

@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import has_service_identity
+from discovery.acl.identities import GLOBAL_MANAGEMENT, has_service_identity
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import ACL
 from discovery.model import acl as a
@@ -167,6 +167,11 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
     acl, now = service.acl, int(runtime.time() * 1e9)
     row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
+    old = acl.tokens.rows.get(row.accessor)
+    if old is not None and GLOBAL_MANAGEMENT.id in old.policies and GLOBAL_MANAGEMENT.id not in row.policies:
+        await service.server.access_duty.revocations.record(old, is_deleted=False)
+        # The token may have been deleted meanwhile, and must not return.
+        row = update_token(service.acl, token, now)
     (stored,) = await service.server.propose(AclSet(tokens=[row]))
     return service.acl.show_token(stored)
 
@@ -208,5 +213,6 @@ async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     if row is None:
         return ""
+    await service.server.access_duty.revocations.record(row)
     await service.server.propose(AclDelete(tokens=[row.accessor]))
     return row.accessor
