@@ -47,6 +47,7 @@ def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
     assert not result.failure, result.describe()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_revoked_management_token_stays_revoked_in_a_fleet() -> None:
     names = ["revoke_management_token", "lose_data_keep_id", "settle", "kill_all_servers"]
