@@ -83,6 +83,7 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 
 
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
+    _require_local_tokens(service)
     method: AuthMethod
     (method,) = await service.server.propose(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
     if not method.max_token_ttl:
@@ -91,6 +92,15 @@ async def _set_method(service: AclService, request: schema.AuthMethodSetRequest)
             extra=fields(auth_method=method.name),
         )
     return method
+
+
+def _require_local_tokens(service: AclService) -> None:
+    """Refuse a method or rule that no login would use. Older ones can be read and deleted, because a promotion activates them."""
+    if not service.has_local_tokens:
+        raise InvalidRequest(
+            "Token replication is required for auth methods to function. Set acl.enable_token_replication in"
+            f" {service.datacenter}, or write this in {service.primary}, which handles its logins"
+        )
 
 
 async def _complete_method(service: AclService, method: AuthMethod) -> AuthMethod:
@@ -149,6 +159,7 @@ def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
 
 
 async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) -> BindingRule:
+    _require_local_tokens(service)
     rule: BindingRule
     (rule,) = await service.server.propose(AclSet(binding_rules=[await _complete_rule(service, request.binding_rule)]))
     return rule
