@@ -446,6 +446,8 @@ class Server:
             self.duties.add(context.access_duty.run)
         if context.acl_replicator is not None:
             self.duties.add(context.acl_replicator.run)
+        if context.primary is not None and not (context.access.enabled and context.access.replicate_tokens):
+            self.duties.add(context.primary.delete_token_copies)
 
     def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(

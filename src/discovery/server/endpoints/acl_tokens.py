@@ -199,7 +199,8 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 
 async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
     """Delete a token, and return its accessor, or an empty text if it did not exist."""
-    if not service.has_local_tokens:
+    # A local token from a time with token replication would be valid again after a promotion.
+    if not service.has_local_tokens and not ((own := service.acl.tokens.rows.get(request.token_id)) and own.local):
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     identity = await service.authorize(request, WRITE)
     if not is_uuid(request.token_id):
