@@ -264,8 +264,7 @@ class Server:
     async def _ask_leader_for_permissions(self, secret: str) -> Permissions:
         """Raise `NoLeader` if there is none. The read is stale, so that a leader without a quorum still replies."""
         replica = self.replica
-        # A follower with a full disk never forgets its leader.
-        if not (address := replica.leader_address) or replica.measure_silence() > replica.timings.election_timeout:
+        if not (replica.hears_leader and (address := replica.leader_address)):
             raise NoLeader
         request = PermissionsRequest(datacenter=self._options.datacenter, token=secret, allow_stale=True)
         return await replica.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))

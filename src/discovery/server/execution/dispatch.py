@@ -423,26 +423,28 @@ class Dispatcher:
                 if replica.condition.stale_reads in ("leader", "refused"):
                     raise
         if replica.condition.stale_reads == "leader, or own":
-            try:
-                if (forwarded := await self._forward_to_leader(method, request, self._find_frozen_deadline())) is not None:
+            with suppress(NoLeader):
+                if (forwarded := await self._forward_while_frozen(method, request)) is not None:
                     return forwarded
-            except NoLeader:
-                # The own state is all that is left, but a client must not go back to it from newer data.
-                if getattr(request, "min_query_index", 0) > self._store.index:
-                    raise
+            # The own state is all that is left, but a client must not go back to it from newer data.
+            if getattr(request, "min_query_index", 0) > self._store.index:
+                raise NoLeader(self._no_leader_reason())
         if replica.condition.stale_reads in ("leader", "refused"):
             raise NoLeader(self._no_leader_reason())
         reply = await self._execute(self._read, method, request, "stale")
         # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
         return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
 
-    def _find_frozen_deadline(self) -> float:
-        """Return the time until which a stale read of a frozen replica waits for a leader.
+    async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
+        """Forward a stale read to the leader. Return None or raise `NoLeader` if there is none.
 
-        It waits for an election only if the last leader has outlasted the state, because the state has missed nothing otherwise.
+        Wait for an election only if the last leader has outlasted the state, because the state has missed nothing otherwise.
         """
-        seconds = min(self._replica.last_contact(), self._hold_time) - self._replica.measure_silence()
-        return asyncio.get_running_loop().time() + seconds
+        replica = self._replica
+        seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
+        if seconds <= 0 and not replica.hears_leader:
+            return None
+        return await self._forward_to_leader(method, request, asyncio.get_running_loop().time() + seconds)
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]

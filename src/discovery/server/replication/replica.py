@@ -206,7 +206,7 @@ class Replica:
         self._log = log
         self._loop = loop
         self.hooks = Hooks()
-        self.disks = DiskWatch(raft, space, lambda: self.condition is Condition.CURRENT and self.hooks.may_lead(), log)
+        self.disks = DiskWatch(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
@@ -242,7 +242,7 @@ class Replica:
         """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._noted_condition, self._condition_since = self.condition, self._started_at
+        self._noted_condition, self._condition_since = self.condition, runtime.time()
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
 
@@ -282,10 +282,14 @@ class Replica:
         """Record when the condition has changed. If the state is frozen now, end the blocking queries and cached responses."""
         condition = self.condition
         if condition is not self._noted_condition:
-            self._noted_condition, self._condition_since = condition, runtime.monotonic()
+            self._noted_condition, self._condition_since = condition, runtime.time()
             if condition.is_frozen:
                 for _ in self._store.watches.fire_all():
                     pass
+
+    def _find_noted_condition(self) -> tuple[Condition, float]:
+        self._note_condition()
+        return self._noted_condition, self._condition_since
 
     def explain_condition(self) -> str:
         """Return why this server cannot apply or write its log, and what to do. Empty: it can."""
@@ -304,6 +308,11 @@ class Replica:
     def measure_silence(self) -> float:
         """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
         return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
+
+    @property
+    def hears_leader(self) -> bool:
+        """Whether a leader still sends messages. A frozen replica starts no election, so it never forgets its last leader."""
+        return self.known_leader and self.measure_silence() <= self.timings.election_timeout
 
     # --- Status ---
 

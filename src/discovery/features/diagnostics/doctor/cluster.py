@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
 from discovery.cli.commands.members import get_build
+from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
 from discovery.cli.output import get_status
@@ -99,8 +100,10 @@ def _check_commits(target: Target) -> Findings:
 
 def _check_health(health: dict[str, Any]) -> Findings:
     servers = health["Servers"] or []
+    for problem in describe_problems(health):
+        yield Finding(Level.ERROR, problem, "Read the log of that server, and see docs/troubleshooting.md.")
     for server in servers:
-        if not server["Healthy"]:
+        if not (server["Healthy"] or server.get("Problem")):
             # Like Consul, the API reports a missing contact as a negative duration.
             state = f"last contact {server['LastContact']}, log index {server['LastIndex']}"
             state = "no contact with the leader" if server["LastContact"].startswith("-") else state

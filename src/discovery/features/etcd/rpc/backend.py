@@ -128,11 +128,11 @@ class ServerBackend:
 
     @property
     def is_left_behind(self) -> bool:
-        return self._replica.condition.is_frozen and self._replica.known_leader
+        return self._replica.condition.is_frozen and self._replica.hears_leader
 
     @property
     def has_caught_up(self) -> bool:
-        return self._has_passed_barrier and not self.is_left_behind
+        return self._has_passed_barrier and not self.is_left_behind and self._replica.condition is not Condition.STOPPED
 
     def status(self) -> RaftStatus:
         replica = self._replica

@@ -64,9 +64,9 @@ class Backend(Protocol):
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether `store` may be read without a `barrier`: one has ended since the start, and this server is not left behind.
+        """Whether `store` may be read without a `barrier`: one has ended since the start, and this server still takes part.
 
-        Before the first barrier, `store` may be older than it was before a restart.
+        It does not if it has stopped or is left behind. Before the first barrier, `store` may be older than before a restart.
         """
 
     def status(self) -> RaftStatus: ...

@@ -67,6 +67,7 @@ class Members:
         replica = self._replica
         last_index, silent_seconds = replica.follower_state(server.id)
         is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
+        is_current = is_current and replica.disks.find_problem(server.id) is None
         return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
 
     async def hand_over(self, request: HandOverRequest) -> Empty:
