@@ -9,6 +9,7 @@ from .history import (
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
     FIRST_REVOCATION_SEED,
+    FIRST_UNAPPLIED_SEED,
     MIN_FAULTS,
     MIN_OPERATIONS,
     Step,
@@ -30,6 +31,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
+        *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
         *list_seeds(FIRST_REVOCATION_SEED, 0, 2),
     ],
 )
@@ -54,6 +56,14 @@ def test_revoked_management_token_stays_revoked_in_a_fleet() -> None:
     result = simulate(FIRST_REVOCATION_SEED, [Step(name, number) for number, name in enumerate(names)])
     assert not result.failure, result.describe()
     assert result.counts["revoke_management_token"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> None:
+    result = simulate(FIRST_UNAPPLIED_SEED, [Step("write_unappliable_entry", 0), Step("read_at_frozen_server", 1)])
+    assert not result.failure, result.describe()
+    assert result.counts["read_at_frozen_server"] == 1
 
 
 @pytest.mark.long
