@@ -40,7 +40,7 @@ _FAILURES: Final = {
     ErrorKind.REQUEST_LIMIT: "rate limit exceeded, try again later or against a different server$|RPC rate limit exceeded$",
     ErrorKind.LEADER_REQUEST_LIMIT: "rate limit exceeded for operation that can only be performed by the leader, ",
     ErrorKind.CERTIFICATE_LIMIT: "Rate limit reached, try again later$",
-    ErrorKind.ALREADY_BOOTSTRAPPED: "ACL bootstrap no longer allowed",
+    ErrorKind.ALREADY_BOOTSTRAPPED: "(?:raft apply failed: )?ACL bootstrap no longer allowed",
     ErrorKind.ACL_DISABLED: "ACL support disabled$",
     ErrorKind.ENDPOINT_BLOCKED: "Endpoint is blocked by agent configuration$",
     ErrorKind.METHOD_NOT_BATCHED: r"rpc: can't find method \S* for batches$",
