@@ -52,7 +52,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     ),
     "server": (
         "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
-        "execution", "leader", "external_data", "access", "replication", "timestamps",
+        "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
     ),
 }  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""

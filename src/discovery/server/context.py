@@ -5,7 +5,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -67,6 +67,19 @@ class Protection(Protocol):
 
     def is_removed(self, server_id: ServerId) -> bool:
         """Return whether the Raft connections of a former server are refused."""
+
+
+class OtherComparison(NamedTuple):
+    """Result of the comparison in another Raft group, such as `range 7`. Its `id`s are those of the servers of the replicas."""
+
+    name: str
+    result: StateComparison
+    repair: Callable[[str], Awaitable[None]]
+    """Repairs the replica on the server with this ID if it differs. Raises `DiscoveryError`."""
+
+
+async def _compare_nothing() -> list[OtherComparison]:
+    return []
 
 
 async def _do_nothing() -> None:
@@ -221,6 +234,8 @@ class ServerContext(GroupContext):
     """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
     get_comparison: Callable[[], StateComparison] = StateComparison
     """Returns the last comparison of the servers' states. It is empty unless this server leads."""
+    compare_other_groups: Callable[[], Awaitable[list[OtherComparison]]] = _compare_nothing
+    """Compares the replicas of each Raft group that a feature runs."""
     restart_without_log: Callable[[float], Awaitable[None]] | None = None
     """Makes the agent stop after some seconds, set its log and snapshots aside, and start again. None: it has no data directory.
 

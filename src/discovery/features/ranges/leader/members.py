@@ -48,6 +48,7 @@ class Members:
             size=store.feature(State).size,
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
+            is_rebuilding=self._group.is_rebuilding,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
             is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
         )
