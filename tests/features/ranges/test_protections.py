@@ -111,7 +111,7 @@ def test_older_replica_of_a_server_without_its_main_log_does_not_vote(tmp_path: 
             shutil.rmtree(changed.data_dir / "raft")
         else:
             flip_in(changed.data_dir / "raft", b"<main>")
-        # While the main group is rebuilt, neither of the other two replicas can run.
+        # The locks keep the replicas from starting: the complete one throughout, the older one until the main log is rebuilt.
         with closing(LogStore(locate_replica(complete) / LOG_FILE)):
             with closing(LogStore(locate_replica(changed) / LOG_FILE)):
                 start_all(cluster.servers)
@@ -132,7 +132,8 @@ def count_unrebuilt(server: Agent) -> int:
     return sum(not each["Healthy"] for each in health["Servers"])
 
 
-@pytest.mark.parametrize("intact", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("intact", [0, 1])
 def test_range_continues_from_distrusted_replicas_if_they_are_all_that_is_left(tmp_path: Path, intact: int) -> None:
     with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
         first, *others = servers = cluster.servers
@@ -166,6 +167,7 @@ def change_replica(server: Agent, value: bytes = b"wrong") -> None:
     server.start().ready()
 
 
+@pytest.mark.long
 def test_replica_that_differs_is_reported_and_repaired(tmp_path: Path, back_end: BackEnd) -> None:
     with run_ranges(SecureCluster(tmp_path), PREFIX) as cluster:
         (client,), leader, damaged = cluster.clients, cluster.leader(), cluster.followers()[0]
