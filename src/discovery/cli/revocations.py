@@ -20,8 +20,8 @@ def describe_remains(client: Client) -> str:
     """Return a note about the ways in which a deleted secret can still work. Raises `RequestError`."""
     text = (
         "Note: remove the deleted secret from all configuration files. In acl.tokens.agent_recovery, it still works at that"
-        " agent.\nIn acl.tokens.initial_management, it works again after a rollback to 0.3.0. The restore of an older backup"
-        " revives it too."
+        " agent.\nIn acl.tokens.initial_management, it works again after a rollback to 0.3.0. Older backups still contain it,"
+        " so their restore revives it."
     )
     if older := _list_older_servers(client):
         text += (
