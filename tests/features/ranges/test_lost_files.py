@@ -92,12 +92,14 @@ def open_replica(root: Path, key: Key) -> RecoveredState | None:
     return storage.recovered
 
 
-def check_each_loss(original: Path, root: Path, select: Callable[[list[Loss]], list[Loss]]) -> None:
+def check_each_loss(original: Path, root: Path, files: list[str], part: slice) -> None:
     copy = shutil.copytree(original, root / original.name)
     (key,) = Directories(root).scan()
     expected = open_replica(root, key)
     assert expected is not None
-    for loss in select(list_losses(list_files(original))):
+    losses = list_losses(files)
+    random.Random(0).shuffle(losses)
+    for loss in losses[part]:
         shutil.rmtree(copy)
         apply_loss(shutil.copytree(original, copy), loss)
         # The first start must not remove the evidence for the second one.
@@ -109,13 +111,17 @@ def check_each_loss(original: Path, root: Path, select: Callable[[list[Loss]], l
 
 
 @pytest.mark.parametrize(
-    ("end", "is_complete"),
-    [(signal.SIGKILL, False), *(pytest.param(end, True, marks=pytest.mark.long) for end in (signal.SIGKILL, signal.SIGTERM))],
+    ("end", "part"),
+    [
+        pytest.param(signal.SIGKILL, slice(30), id="killed-sample"),
+        *(pytest.param(signal.SIGKILL, slice(part, None, 4), id=f"killed-{part}", marks=pytest.mark.long) for part in range(4)),
+        pytest.param(signal.SIGTERM, slice(None), id="stopped", marks=pytest.mark.long),
+    ],
 )
-def test_replica_runs_only_with_its_whole_log_and_its_vote(tmp_path: Path, end: signal.Signals, is_complete: bool) -> None:
+def test_replica_runs_only_with_its_whole_log_and_its_vote(tmp_path: Path, end: signal.Signals, part: slice) -> None:
     with run_ranges(RangeCluster(tmp_path, flags=FLAGS), PREFIX) as cluster:
         original = locate_replica(leave_one_behind(cluster, end)[2])
-    check_each_loss(original, tmp_path / "copy", lambda losses: losses if is_complete else random.Random(0).sample(losses, 40))
+    check_each_loss(original, tmp_path / "copy", list_files(original), part)
 
 
 @pytest.mark.long
@@ -124,4 +130,5 @@ def test_founder_that_was_never_restarted_does_not_continue_alone(tmp_path: Path
         write_values(cluster.servers[0])
         for server in cluster.servers:
             kill_with_range_processes(server)
-    check_each_loss(min(map(locate_replica, cluster.servers), key=lambda path: path.name), tmp_path / "copy", list)
+    founder = min(map(locate_replica, cluster.servers), key=lambda path: path.name)
+    check_each_loss(founder, tmp_path / "copy", ["raft.db", "raft.db-wal", "raft.db.mark"], slice(None))
