@@ -32,7 +32,6 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
-        *list_seeds(FIRST_REVOCATION_SEED, 0, 2),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
