@@ -2,6 +2,7 @@
 
 import logging
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -228,6 +229,8 @@ class ServerContext(GroupContext):
     """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
     child_processes: ChildProcesses
     """Add a process here to give it connections of the server port."""
+    acl_deletions: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)

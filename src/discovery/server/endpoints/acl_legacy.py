@@ -63,7 +63,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         await service.server.access_duty.revocations.record(existing, is_deleted=request.op == "delete")
     if request.op == "delete":
         if existing is not None:
-            await service.server.propose(AclDelete(tokens=[existing.accessor]))
+            await service.delete(AclDelete(tokens=[existing.accessor]))
         return given.id
     row = TokenRow(
         existing.accessor if existing is not None else runtime.create_uuid(),
@@ -74,7 +74,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         legacy_type=given.type,
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
-    await service.server.propose(AclSet(tokens=[row]))
+    await service.write(AclSet(tokens=[row]))
     return row.secret
 
 

@@ -172,7 +172,7 @@ async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.A
         await service.server.access_duty.revocations.record(old, is_deleted=False)
         # The token may have been deleted meanwhile, and must not return.
         row = update_token(service.acl, token, now)
-    (stored,) = await service.server.propose(AclSet(tokens=[row]))
+    stored = await service.write(AclSet(tokens=[row]))
     return service.acl.show_token(stored)
 
 
@@ -215,5 +215,5 @@ async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
     if row is None:
         return ""
     await service.server.access_duty.revocations.record(row)
-    await service.server.propose(AclDelete(tokens=[row.accessor]))
+    await service.delete(AclDelete(tokens=[row.accessor]))
     return row.accessor
