@@ -12,7 +12,11 @@ ERROR_SAMPLES: Final = {
     "no_servers": ["No known Consul servers"],
     "server_unreachable": ["rpc error getting client: failed to get conn: EOF"],
     "no_path_to_datacenter": ["No path to datacenter"],
-    "request_limit": ["rate limit exceeded, try again later or against a different server", "RPC rate limit exceeded"],
+    "request_limit": [
+        "rate limit exceeded, try again later or against a different server",
+        "rate limit exceeded, try a different server",
+        "RPC rate limit exceeded",
+    ],
     "leader_request_limit": ["rate limit exceeded for operation that can only be performed by the leader, try again later"],
     "certificate_limit": ["Rate limit reached, try again later"],
     "permission_denied": [

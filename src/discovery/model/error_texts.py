@@ -16,8 +16,11 @@ from typing import Final
 from .error_kinds import ErrorKind
 
 _FORWARDING: Final = re.compile(r"\A(?:rpc error(?: making call)?: (?:code = \w+ desc = )?)+")
-_CONTEXT: Final = r"(?:[\w -]+: )*"
-"""Steps that Consul names before the cause, such as `token has expired: `. They have no quotes, unlike most names."""
+_CONTEXT: Final = r"(?:[\w -]{1,200}: ){0,16}"
+"""Steps that Consul names before the cause, such as `token has expired: `. They have no quotes, unlike most names.
+
+The limits bound the time for a long text that repeats a request.
+"""
 _ACL_OBJECT: Final = "(?:token|policy|role|binding rule|auth method)"
 
 _MISTAKES: Final = {
@@ -37,7 +40,7 @@ _FAILURES: Final = {
     ErrorKind.NO_SERVERS: "No known Consul servers$",
     ErrorKind.SERVER_UNREACHABLE: "rpc error getting client: ",
     ErrorKind.NO_PATH_TO_DATACENTER: "No path to datacenter$",
-    ErrorKind.REQUEST_LIMIT: "rate limit exceeded, try again later or against a different server$|RPC rate limit exceeded$",
+    ErrorKind.REQUEST_LIMIT: "rate limit exceeded, try (?:again later or against )?a different server$|RPC rate limit exceeded$",
     ErrorKind.LEADER_REQUEST_LIMIT: "rate limit exceeded for operation that can only be performed by the leader, ",
     ErrorKind.CERTIFICATE_LIMIT: "Rate limit reached, try again later$",
     ErrorKind.ALREADY_BOOTSTRAPPED: "(?:raft apply failed: )?ACL bootstrap no longer allowed",
