@@ -171,6 +171,12 @@ def test_single_extracted_number_keeps_its_digits(session: Session, sql_agent: S
     assert sql_agent.get(key) == number.encode()
 
 
+@pytest.mark.parametrize("text", [r"\u0000#12", r"\u0000\u002312"])
+def test_string_like_a_marked_number_is_not_stored_as_one(session: Session, key: str, text: str) -> None:
+    run(session, "INSERT INTO kv VALUES ($1, $2)", key, f'{{"n": "{text}"}}')
+    assert find_state(session, f"UPDATE kv SET value = (value::json->'n')::text WHERE key = '{key}'") == "0A000"
+
+
 def test_binary_data_survives_an_update_of_value(session: Session, sql_agent: SqlAgent, key: str) -> None:
     for data in (b"\xff\x00", b"a\x00b"):
         run(session, "INSERT INTO kv (key, data) VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET data = excluded.data", key, data)

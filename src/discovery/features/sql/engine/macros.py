@@ -165,7 +165,9 @@ _DEFINITIONS: Final = {
     # DuckDB reads a fraction as a float. If that could round one, all numbers become marked strings until the part is extracted.
     # Each match begins where the last one ended, and so outside of a string. For that, the document must end with a number.
     "_mark_numbers(x)": r"""list_transform([CAST(x AS VARCHAR)], lambda whole:
-        CASE WHEN regexp_matches(whole, '[\d.]{16}|\d[eE][-+]?\d{3,}\s*([]},]|$)')
+        CASE WHEN regexp_matches(whole, '"\\u0000(#|\\u0023)')
+        THEN _fail('0A000 a JSON string that begins with a null character and # is not supported')
+        WHEN regexp_matches(whole, '[\d.]{16}|\d[eE][-+]?\d{3,}\s*([]},]|$)')
         THEN regexp_replace(whole || ' 0', '((?:"(?:[^"\\]|\\.)*"|[^"\d-])*)([\d-][\d.eE+-]*)', '\1"\\u0000#\2"', 'g')
             [:-length(' "\u0000#0"') - 1] ELSE whole END)[1]""",
     "_unmark_numbers(x)": r"""regexp_replace(CAST(x AS VARCHAR), '"\\u0000#([\d.eE+-]+)"', '\1', 'g')""",
