@@ -75,6 +75,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
     await service.write(AclSet(tokens=[row]))
+    await service.server.access_duty.revocations.allow(row)
     return row.secret
 
 

@@ -12,7 +12,7 @@ from discovery.model.acl import AclPolicy, AclRole, TokenRow
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.query import QueryResult
 from discovery.server.access.call import READ
-from discovery.server.access.tokens import check_policy_deletion, complete_policy, complete_role
+from discovery.server.access.tokens import check_policy_deletion, check_role_change, complete_policy, complete_role
 from discovery.state.acl import POLICIES, ROLES, AccessControl, with_hash
 from discovery.state.lookup import require_uuid
 
@@ -122,5 +122,6 @@ async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str
     role = service.acl.roles.rows.get(request.role_id)
     if role is None:
         return ""
+    check_role_change(role)
     await service.delete(AclDelete(roles=[role.id]))
     return role.name

@@ -173,6 +173,7 @@ async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.A
         # The token may have been deleted meanwhile, and must not return.
         row = update_token(service.acl, token, now)
     stored = await service.write(AclSet(tokens=[row]))
+    await service.server.access_duty.revocations.allow(row)
     return service.acl.show_token(stored)
 
 

@@ -4,7 +4,7 @@ A leader creates that token if no token has its secret, so it must tell a revoke
 files of the other servers, and files change. So it records each management token before it deletes it or removes its policy.
 
 A record is a role without permissions, whose ID is a hash of the secret. Its description is the accessor of the token that may
-still have this secret, if there is one. Clients cannot choose such a name or ID, and the HTTP API does not list the role.
+still have this secret, if there is one. Clients cannot create, change or delete such a role, and the HTTP API does not list it.
 
 A table of its own would not work: servers of release 0.3.0 would drop it, or could not read the log. A role stays in their
 snapshots, is copied to each secondary datacenter, and is part of an export to Consul.
@@ -67,6 +67,17 @@ class Revocations:
             await propose(self._replica, c.AclDelete(roles=[each.id for each in oldest]))
         if token.secret == self._secret:
             self.report()
+
+    async def allow(self, token: TokenRow) -> None:
+        """Keep `enforce` from deleting a token that a client has written on purpose with a revoked secret."""
+        if token.description not in _INITIAL_DESCRIPTIONS:
+            return
+        key = await _compute_id(token.secret)
+        await self._replica.finish_entry()
+        record = self._store.acl.roles.rows.get(key)
+        # A deletion of the token may have been recorded meanwhile.
+        if record is not None and record.description != token.accessor and token.accessor in self._store.acl.tokens.rows:
+            await self._write(replace(record, description=token.accessor))
 
     async def is_secret_revoked(self) -> bool:
         """Return whether the configured secret has a record, and make that record permanent."""
