@@ -1,6 +1,8 @@
 """A revoked secret of `acl.tokens.initial_management` stays revoked, and one that was never revoked works."""
 
 import contextlib
+import hashlib
+import uuid
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -97,11 +99,32 @@ def test_revoked_secret_stays_revoked_and_a_new_one_works(server: Agent, way: st
     assert call(server, "GET", "acl/roles") == (200, [])
 
 
-def test_operator_can_give_a_revoked_secret_its_rights_again(server: Agent) -> None:
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        pytest.param("acl/token", {"SecretID": LEAKED, "Description": "Initial Management Token", **ALL}, id="as it was"),
+        pytest.param("acl/token", {"SecretID": LEAKED, **ALL}, id="plain", marks=pytest.mark.long),
+        pytest.param(
+            "acl/create", {"ID": LEAKED, "Name": "Master Token", "Type": "management"}, id="legacy", marks=pytest.mark.long
+        ),
+    ],
+)
+def test_operator_can_give_a_revoked_secret_its_rights_again(server: Agent, path: str, body: dict[str, object]) -> None:
     call(server, "DELETE", find_path(server, LEAKED))
-    assert call(server, "PUT", "acl/token", {"SecretID": LEAKED, **ALL})[0] == 200
+    assert call(server, "PUT", path, body)[0] == 200
     restart(server)
     assert is_management(server, LEAKED)
+
+
+def test_clients_cannot_change_the_record_of_a_revocation(server: Agent) -> None:
+    call(server, "DELETE", find_path(server, LEAKED))
+    # Agents of Consul and of 0.3.0 show this ID in their list of roles.
+    path = f"acl/role/{uuid.UUID(bytes=hashlib.pbkdf2_hmac('sha256', LEAKED.encode(), b'revoked secret', 20_000, 16))}"
+    assert "records a revoked management secret" in str(call(server, "PUT", path, {"Name": "renamed"})[1])
+    assert "records a revoked management secret" in str(call(server, "DELETE", path)[1])
+    assert call(server, "PUT", "acl/role", {"Name": "builtin/revoked-forged"})[0] != 200
+    restart(server)
+    assert not is_management(server, LEAKED)
 
 
 def test_restore_of_an_older_backup_warns_about_the_revived_token(server: Agent, tmp_path: Path) -> None:
@@ -116,6 +139,15 @@ def test_restore_of_an_older_backup_warns_about_the_revived_token(server: Agent,
     wait_for_leader(server)
     assert not is_management(server, LEAKED)
     assert "remove the deleted secret from all configuration files" in deletion.err
+
+
+@pytest.mark.long
+def test_restore_of_a_backup_without_acls_warns_too(server: Agent, tmp_path: Path) -> None:
+    with run_server(tmp_path, "other") as other:
+        until(partial(succeeds, other, "PUT", "kv/a", ""), "the leader")
+        run_command(other, "snapshot", "save", str(tmp_path / "backup"))
+    assert "are valid again" in run_command(server, "snapshot", "restore", str(tmp_path / "backup")).err
+    wait_for_leader(server, LEAKED)
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -154,7 +186,27 @@ def test_promoted_secondary_refuses_the_revoked_secret(server: Agent, tmp_path: 
         assert call(secondary, "GET", "acl/tokens", token=LEAKED) == (403, "ACL not found")
 
 
-def test_reset_names_the_tokens_that_keep_all_rights_through_a_role(server: Agent) -> None:
+@pytest.mark.parametrize("replicates", ["true", pytest.param("false", marks=pytest.mark.long)])
+def test_deletion_names_the_datacenter_that_may_keep_a_copy(server: Agent, tmp_path: Path, replicates: str) -> None:
+    flags = ("-datacenter=dc2", f"-retry-join-wan={server.address}", "-retry-interval-wan=1s", '-hcl=primary_datacenter = "dc1"')
+    with run_server(tmp_path, "s2", *flags, configure(LEAKED, f"enable_token_replication = {replicates}")) as secondary:
+
+        def delete_token() -> str:
+            return run_command(
+                server, "acl", "token", "delete", f"-id={call(server, 'PUT', 'acl/token', {})[1]['AccessorID']}"
+            ).err
+
+        until(partial(succeeds, server, "GET", "acl/policy/name/global-management?dc=dc2", MANAGEMENT), "the copies")
+        until(lambda: delete_token() == "", "a deletion without a warning")
+        secondary.kill()
+        assert "have not confirmed the deletion: dc2." in delete_token()
+
+
+def test_reset_names_the_tokens_that_keep_all_rights(server: Agent) -> None:
+    assert call(server, "PUT", "acl/token/00000000-0000-0000-0000-000000000002", ALL)[0] == 200
     call(server, "PUT", "acl/role", {"Name": "admins", **ALL})
     token = call(server, "PUT", "acl/token", {"Roles": [{"Name": "admins"}]})[1]
-    assert token["AccessorID"] in run_command(server, "acl", "reset", f"-data-dir={server.data_dir}", "-revoke", token="").err
+    result = run_command(server, "acl", "reset", f"-data-dir={server.data_dir}", "-revoke", token="")
+    assert token["AccessorID"] in result.err
+    assert "requests without a token have all rights" in result.err
+    assert not is_management(server, LEAKED)

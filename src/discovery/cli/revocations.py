@@ -1,14 +1,18 @@
-"""What can remain of a management token after its deletion, as text for the operator."""
+"""What can remain of a token after its deletion, as text for the operator."""
 
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
-from discovery.cli.client import Client
+from discovery.cli.client import Client, RequestError, StatusError
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.server_members import RELEASE_TAG
 
 _OLDER_RELEASES: Final = ("0.2.", "0.3.")
 _HAS_LEFT: Final = 3
+_COPY_WAIT_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.2
 
 
 def has_management_policy(item: Mapping[str, Any]) -> bool:
@@ -30,6 +34,39 @@ def describe_remains(client: Client) -> str:
             " check with `acl token list` that the token has not returned under another accessor."
         )
     return text
+
+
+def describe_copies(client: Client, accessors: Sequence[str]) -> str:
+    """Return a warning about the datacenters that may still have these deleted global tokens, or an empty text."""
+    client = client._replace(stale=False, timeout_seconds=2 * _COPY_WAIT_SECONDS)
+    try:
+        datacenters = client.get("/v1/catalog/datacenters").json()
+    except RequestError as error:
+        return f"Warning: other datacenters may still have a copy, and cannot be listed: {error}"
+    deadline = time.monotonic() + _COPY_WAIT_SECONDS
+    # An unconfirmed deletion in the only datacenter would be a false alarm.
+    asked = datacenters if len(datacenters) > 1 else []
+    if behind := sorted(
+        name for name in asked if not all(_wait_for_deletion(client, name, each, deadline) for each in accessors)
+    ):
+        return (
+            f"Warning: these datacenters have not confirmed the deletion: {', '.join(behind)}. A deleted token can work there"
+            " until they reach the primary datacenter, and stays valid if they are promoted before that. Check them with"
+            " `operator replication status`."
+        )
+    return ""
+
+
+def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline: float) -> bool:
+    """Return whether a datacenter confirms that it lacks a token. One without ACLs has deleted its copies."""
+    while True:
+        try:
+            client.get(f"/v1/acl/token/{accessor}", {"dc": datacenter})
+        except RequestError as error:
+            return isinstance(error, StatusError) and error.kind in (ErrorKind.ACL_OBJECT_MISSING, ErrorKind.ACL_DISABLED)
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_SECONDS)
 
 
 def _list_older_servers(client: Client) -> list[str]:

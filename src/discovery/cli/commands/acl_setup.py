@@ -12,7 +12,7 @@ from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.revocations import describe_remains, has_management_policy
+from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_value, require_arguments
 from discovery.model.error_texts import find_reset_index
 from discovery.storage.files import atomic_write
@@ -23,8 +23,13 @@ _RESET_FILE: Final = "acl-bootstrap-reset"
 _ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
 
 _NOT_DELETED: Final = (
-    'Tokens with other policies remain, including those with acl = "write", and so do the local tokens of other datacenters.\n'
+    'Tokens with other policies remain, including those with acl = "write", and so do auth methods and the local tokens of'
+    " other datacenters.\n"
     "A secret in acl.tokens.initial_management that no leader has used yet becomes a management token when its server leads."
+)
+_ANONYMOUS_HAS_ALL: Final = (
+    "Warning: requests without a token have all rights, because the anonymous token has the policy global-management. That token"
+    f" cannot be deleted: change its policies and roles with `acl token update -id={_ANONYMOUS_ACCESSOR}`."
 )
 
 _TOKEN_TYPES: Final = {
@@ -129,12 +134,9 @@ def _reset(args: Arguments) -> None:
         client = _authorize(client, token)
         roles = {role["ID"] for role in client.get("/v1/acl/roles").json() if has_management_policy(role)}
         listed = [item for item in client.get("/v1/acl/tokens").json() if item["AccessorID"] != token["AccessorID"]]
-    others = [item["AccessorID"] for item in listed if has_management_policy(item)]
-    through_roles = [
-        item["AccessorID"]
-        for item in listed
-        if not has_management_policy(item) and any(role["ID"] in roles for role in item.get("Roles") or ())
-    ]
+    with_policy = [item["AccessorID"] for item in listed if has_management_policy(item)]
+    with_role = [item["AccessorID"] for item in listed if any(role["ID"] in roles for role in item.get("Roles") or ())]
+    others = [accessor for accessor in with_policy if accessor != _ANONYMOUS_ACCESSOR]
     notes = []
     lines = format_token(token, False)
     if args.flag("revoke"):
@@ -142,13 +144,16 @@ def _reset(args: Arguments) -> None:
             notes = [describe_remains(client), _NOT_DELETED]
             for accessor in others:
                 client.delete(f"/v1/acl/token/{accessor}")
+        notes.append(describe_copies(client, others))
         lines += [f"Deleted management token {accessor}" for accessor in others]
     elif others:
         lines += ["These management tokens remain valid. Delete them with -revoke or `acl token delete`:", *others]
     print_result(args, "\n".join(lines), {"Token": token, "OtherManagementTokens": others, "Revoked": args.flag("revoke")})
-    if through_roles:
+    if through_roles := [accessor for accessor in with_role if accessor not in (*others, _ANONYMOUS_ACCESSOR)]:
         notes += ["Warning: these tokens keep all rights through a role. Delete them with `acl token delete`:", *through_roles]
-    for note in notes:
+    if _ANONYMOUS_ACCESSOR in (*with_policy, *with_role):
+        notes.append(_ANONYMOUS_HAS_ALL)
+    for note in filter(None, notes):
         print(note, file=sys.stderr)
 
 

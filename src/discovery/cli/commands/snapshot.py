@@ -214,7 +214,9 @@ def _restore_all(args: Arguments, name: str) -> None:
         schema = args.load_schema()
         conversion = _convert(schema, archive)
         report, text = _describe_conversion(schema, archive, conversion)
-        if _has_tokens(schema, archive, conversion) if archive.seekable() else create_client(args).endpoint.token:
+        # Without tokens in the snapshot, the leader creates those of its files again. Other formats may leave ACLs unchanged.
+        replaces_acls = conversion is None and create_client(args).endpoint.token
+        if replaces_acls or (archive.seekable() and _has_tokens(schema, archive, conversion)):
             text += _REVIVED
     print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
