@@ -57,8 +57,8 @@ ROWS: Final = {
 
 An agent ends right after its replica has stopped, and only that ends the queries of caches. The test delays this end.
 """
-WITHOUT_LEADER: Final = (AGED, AGED, ERROR, ERROR, ERROR, OLD, AGED, AGED, OLD, OLD)
-"""Outcomes at a frozen server after the loss of all others. Only HTTP can state an age."""
+WITHOUT_LEADER: Final = (ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, AGED, NEW, OLD)
+"""Outcomes at a frozen server after the loss of all others. It cannot check tokens. etcd's API has none, and states no age."""
 REASONS: Final = {
     "CANNOT_APPLY": "cannot apply",
     "DISK_FULL": "disk is full",
@@ -286,7 +286,7 @@ def check_diagnosis(scene: Scene, reason: str) -> None:
 
 
 def check_loss_of_leader(scene: Scene) -> None:
-    """Check that the server now returns its own state, and that no cache keeps that after the leader has returned."""
+    """Check that the revoked token does not return, and that no cache keeps old data after the leader has returned."""
     others = [scene.leader, scene.other]
     current_links().cut([scene.server], others)
     current_back_end().sleep(PAUSE_SECONDS)

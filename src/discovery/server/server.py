@@ -255,7 +255,7 @@ class Server:
             log=DecisionLog(runtime.time),
             uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
-            find_source=lambda: replica.condition.tokens,
+            find_source=replica.find_token_source,
             ask_leader=self._ask_leader_for_permissions,
             primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
             missing_copies=missing,
@@ -264,7 +264,7 @@ class Server:
     async def _ask_leader_for_permissions(self, secret: str) -> Permissions:
         """Raise `NoLeader` if there is none. The read is stale, so that a leader without a quorum still replies."""
         replica = self.replica
-        if not (replica.hears_leader and (address := replica.leader_address)):
+        if not (address := replica.leader_address):
             raise NoLeader
         request = PermissionsRequest(datacenter=self._options.datacenter, token=secret, allow_stale=True)
         return await replica.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))

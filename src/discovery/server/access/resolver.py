@@ -34,6 +34,7 @@ _CAPACITY: Final = 65_536
 """Number of tokens whose permissions are cached."""
 _MIN_CAPACITY: Final = 64
 _FROZEN_RECHECK_SECONDS: Final = 30.0
+_AT_LEADER: Final = ("leader", "leader, or own")
 _NEVER: Final = float("inf")
 
 
@@ -96,7 +97,7 @@ class ServerIdentityResolver:
         if not self.enabled:
             return EVERYONE
         secret = secret or ANONYMOUS_SECRET
-        if self._ask_leader is not None and self._find_source() == "leader, or own":
+        if self._ask_leader is not None and self._find_source() in _AT_LEADER:
             with suppress(NoLeader):
                 return self._identify_reply(await self._ask_leader(secret))
         return self._identify_valid(secret, await self.resolve_token(secret))
@@ -157,7 +158,7 @@ class ServerIdentityResolver:
         if not self.enabled:
             return EVERYONE
         secret, primary = secret or ANONYMOUS_SECRET, self._primary
-        if self._find_source() == "leader, or own":
+        if self._find_source() in _AT_LEADER:
             raise TokenUnknown
         # Without replication, stored tokens are left over from a time with it.
         if primary and not (self._trusts_copies or (self._options.replicate_tokens and primary.has_current_copies(secret))):
@@ -186,7 +187,7 @@ class ServerIdentityResolver:
         return identity
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
-        if self.enabled and self._find_source() == "leader, or own":
+        if self.enabled and self._find_source() in _AT_LEADER:
             # A frozen state reports no changes, so the caller has to resolve the token again.
             return asyncio.get_running_loop().call_later(_FROZEN_RECHECK_SECONDS, callback).cancel
         secret = secret or ANONYMOUS_SECRET

@@ -427,7 +427,9 @@ class Dispatcher:
                 if (forwarded := await self._forward_while_frozen(method, request)) is not None:
                     return forwarded
             # The own state is all that is left, but a client must not go back to it from newer data.
-            if getattr(request, "min_query_index", 0) > self._store.index:
+            is_older = getattr(request, "min_query_index", 0) > self._store.index
+            # A refusal of the token would make client agents drop the permissions and replies that they keep for an outage.
+            if is_older or (self._guard is not None and replica.find_token_source() == "leader"):
                 raise NoLeader(self._no_leader_reason())
         if replica.condition.stale_reads in ("leader", "refused"):
             raise NoLeader(self._no_leader_reason())
@@ -442,7 +444,7 @@ class Dispatcher:
         """
         replica = self._replica
         seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
-        if seconds <= 0 and not replica.hears_leader:
+        if seconds <= 0 and not replica.known_leader:
             return None
         return await self._forward_to_leader(method, request, asyncio.get_running_loop().time() + seconds)
 

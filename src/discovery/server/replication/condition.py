@@ -19,7 +19,8 @@ The first row whose cause holds is the condition:
 | CURRENT      | None of these. It applies all that it receives.              | own            | own            |        |
 
 "Own" is the state of this replica. "Leader, or own" uses it only if no leader replies, and the reply then has its true age. For
-tokens, `acl.down_policy` must allow that. A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
+tokens, `acl.down_policy` must allow that, and no leader may have continued to work after the state froze, because it may have
+revoked them (`Replica.find_token_source`). A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
 A CURRENT replica may have lost its leader, and `Replica.last_contact` tells for how long.
 
 A *frozen* state stays behind until an operator or the disk acts. All watches fire when that begins, so that no cache or blocking
@@ -30,7 +31,8 @@ Example:
 1. A follower fails to apply entry 70. It becomes CANNOT_APPLY, and its blocking queries return.
 2. The leader deletes a token with entry 71. The follower stores that entry, but does not apply it.
 3. A client sends a stale read with the token to the follower. The leader executes the read, and refuses the token.
-4. A minute later, the other servers fail. The follower now answers stale reads itself, with a last contact of over a minute.
+4. A minute later, the other servers fail. The follower now accepts no token. Without access control lists, it would answer
+   stale reads itself, with a last contact of over a minute.
 """
 
 import enum

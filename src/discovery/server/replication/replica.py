@@ -51,7 +51,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
 from .compaction import Compaction
-from .condition import Condition
+from .condition import Condition, Source
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
 from .log_writer import LogWriter
@@ -147,7 +147,9 @@ class _PendingChange(msgspec.Struct):
 _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
 """Age that is reported for a state that may have been frozen since before the start of this server."""
 _CATCH_UP_SECONDS: Final = 30.0
-"""Time after its start in which a follower usually receives the entries that it has missed."""
+"""Time after its start, or after a gap in its contact, in which a follower usually receives the entries that it has missed."""
+_OUTLAST_SECONDS: Final = 3.0
+"""Time after which a leader probably has writes that a frozen state lacks. One that fails at the same entry ends sooner."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
 _MAX_REPLAY_STALL_SECONDS: Final = 7.0
 """Longest time that a request waits for the next entry of a replay. It is the default of `rpc_hold_timeout`."""
@@ -243,6 +245,12 @@ class Replica:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._noted_condition, self._condition_since = self.condition, runtime.time()
+        self._changed_at = self._started_at
+        """Monotonic time of the last change of the condition or of the leader."""
+        self._is_outlasted = False
+        """Whether a leader has continued to work while the state was frozen."""
+        self._gap_start = self._gap_end = -math.inf
+        """Monotonic times between which the state last followed no leader."""
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
 
@@ -282,10 +290,24 @@ class Replica:
         """Record when the condition has changed. If the state is frozen now, end the blocking queries and cached responses."""
         condition = self.condition
         if condition is not self._noted_condition:
-            self._noted_condition, self._condition_since = condition, runtime.time()
+            self._noted_condition, self._condition_since, self._changed_at = condition, runtime.time(), runtime.monotonic()
             if condition.is_frozen:
                 for _ in self._store.watches.fire_all():
                     pass
+        self._is_outlasted = condition.is_frozen and (
+            self._is_outlasted or self._raft.leader_contact > self._changed_at + _OUTLAST_SECONDS
+        )
+
+    def _note_gap(self, now: float) -> None:
+        """Record that the state is old, before a message resets its age. The next entries may be from any time in this gap."""
+        if (age := self.last_contact()) > self.timings.election_timeout:
+            if now > self._gap_end + _CATCH_UP_SECONDS:
+                self._gap_start = now - age
+            self._gap_end = now
+
+    def find_token_source(self) -> Source:
+        """Return which state may check tokens. A state that a leader has outlasted may have tokens that were revoked."""
+        return "leader" if self._is_outlasted else self.condition.tokens
 
     def _find_noted_condition(self) -> tuple[Condition, float]:
         self._note_condition()
@@ -308,11 +330,6 @@ class Replica:
     def measure_silence(self) -> float:
         """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
         return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
-
-    @property
-    def hears_leader(self) -> bool:
-        """Whether a leader still sends messages. A frozen replica starts no election, so it never forgets its last leader."""
-        return self.known_leader and self.measure_silence() <= self.timings.election_timeout
 
     # --- Status ---
 
@@ -393,16 +410,19 @@ class Replica:
 
     @property
     def known_leader(self) -> bool:
-        return self._raft.leader_id is not None
+        return self.leader_id is not None
 
     @property
     def leader_id(self) -> ServerId | None:
+        # A frozen replica starts no election, so Raft would never forget its last leader.
+        if self._noted_condition.is_frozen and self.measure_silence() > self.timings.election_timeout:
+            return None
         return self._raft.leader_id
 
     @property
     def leader_address(self) -> Address:
         """Address of the leader, empty if no leader is known."""
-        leader = self._raft.leader_id
+        leader = self.leader_id
         return self._address_of(leader) if leader is not None else _NO_ADDRESS
 
     @property
@@ -649,6 +669,7 @@ class Replica:
             # This server cannot take over the leadership, because it cannot store its vote.
             messages = [message for message in messages if not isinstance(message, TimeoutNow)]
         self._replication_metrics.received(messages)
+        self._note_gap(now)
         try:
             for message in messages:
                 if type(message) is AppendEntries and message.entries:
@@ -972,8 +993,12 @@ class Replica:
             '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data; '
             "that loses all writes from this entry on"
         )
-        age = _UNKNOWN_AGE_SECONDS if self._may_be_old(entry) else 0.0
-        self._failure = _ApplyFailure(advice, runtime.monotonic() - age)
+        current_at = runtime.monotonic()
+        if self._may_be_old(entry):
+            current_at -= _UNKNOWN_AGE_SECONDS
+        elif current_at < self._gap_end + _CATCH_UP_SECONDS:
+            current_at = self._gap_start
+        self._failure = _ApplyFailure(advice, current_at)
         self._log.critical(
             "failed to apply a log entry",
             extra=fields(index=entry.index, term=entry.term, error=error, action=advice),
@@ -1008,7 +1033,7 @@ class Replica:
     def _on_leadership_changed(self, previous: Leadership, current: Leadership) -> None:
         previous_role, previous_term, previous_leader = previous
         role, term, leader = current
-        self._had_leader = self._had_leader or leader is not None
+        self._had_leader, self._changed_at = self._had_leader or leader is not None, runtime.monotonic()
         if leader not in (None, previous_leader):
             self._metrics.raft_observer.record_new_leader()
         if previous_role is Role.LEADER and (role is not Role.LEADER or term != previous_term):
