@@ -15,19 +15,21 @@ import re
 import shutil
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from discovery.daemon.identity import DataDirectory, IdentityError
-from discovery.model.identifiers import ServerId
+from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options, Raft
+from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, Server, encode_configuration
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState
 from tests.schema import SCHEMA
 from tests.storage.lost_files import Change, Loss, apply_loss, draw_loss, list_files, list_losses
-from tests.storage.rig import flip_bit, flip_in
+from tests.storage.rig import crash_image, flip_bit, flip_in
 
 from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
 from .test_damaged_files import read_all, stop, value_of, wait_until_healthy, write
@@ -193,6 +195,24 @@ def test_first_server_of_a_grown_cluster_does_not_continue_alone(tmp_path: Path,
         first.start()
         back_end.sleep(20)
         assert first.leader() == ""
+
+
+def test_start_protects_a_cluster_that_has_grown_without_a_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.3.0 leaves such files, and so does a crash just after the second server was added."""
+    own, other = (Server(ServerId(name), Address(f"{name}:8300")) for name in "ab")
+    directory = tmp_path / "raft"
+    for index, servers in enumerate([(own,), (own, other)], 1):
+        entry = Entry(index, 1, EntryKind.CONFIGURATION, encode_configuration(Configuration(servers)))
+        with monkeypatch.context() as patch, closing(open_storage(SCHEMA, directory, own.id, _log).log_store) as log:
+            patch.setattr("discovery.storage.log.truncate_wal", lambda _database: None)
+            log.append([entry], HardState(1, own.id))
+            crash_image(directory, tmp_path / "grown")
+    with closing(open_storage(SCHEMA, tmp_path / "grown", own.id, _log).log_store):
+        image = crash_image(tmp_path / "grown", tmp_path / "started")
+    apply_loss(image, dict.fromkeys(list_files(image, "raft.db?*"), "deleted"))
+    storage = open_storage(SCHEMA, image, own.id, _log)
+    storage.log_store.close()
+    assert not takes_part_in_elections(own.id, storage.recovered)
 
 
 def test_founders_create_the_cluster_although_one_has_lost_the_count_of_its_empty_log(tmp_path: Path, back_end: BackEnd) -> None:

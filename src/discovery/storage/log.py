@@ -228,9 +228,15 @@ class LogStore:
             self._last_index = first - 1 + len(entries)
             self._hard_state = hard_state or self._hard_state
         if any(entry.kind is EntryKind.CONFIGURATION and entry.index > 1 for entry in entries):
-            # The database file alone must not show a single server once there are others (`replacement.trust_without_count`).
-            with self._checkpointing():
-                truncate_wal(self._database)
+            self.copy_wal_to_database()
+
+    def copy_wal_to_database(self) -> None:
+        """Make the database file complete, unless the disk is full. Raise `StorageFailed`.
+
+        That file alone must not show a single server once there are others (`replacement.trust_without_count`).
+        """
+        with self._checkpointing():
+            truncate_wal(self._database)
 
     def compact_step(self, up_to: int) -> None:
         """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`.

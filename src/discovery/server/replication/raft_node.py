@@ -17,6 +17,7 @@ from discovery.raft.messages import EntryKind
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog, MissingCount, StorageFailed, UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, has_had_log
+from discovery.storage.force_configuration import latest_configuration
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.replacement import estimate_repair_bytes, finish_replacement, repair_alone, set_aside, trust_without_count
@@ -226,6 +227,9 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
         _refuse_unknown_commands(store.schema, log_store, recovered)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
+        if len(latest_configuration(recovered).servers) > 1:
+            # Release 0.3.0 does not do this when the cluster grows, and a crash or a full disk can prevent it.
+            log_store.copy_wal_to_database()
     except BaseException:
         log_store.close()
         raise
