@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.server.endpoints.comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE
-from discovery.storage.log import LogStore
+from discovery.storage.log import CHECKSUM_SUFFIX, OWNER, LogStore
 from tests.cli.programs import run
 from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end, until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
@@ -125,6 +125,18 @@ def test_older_replica_of_a_server_without_its_main_log_does_not_vote(tmp_path: 
         # It votes again.
         kill_with_range_processes(complete)
         assert read_values(changed) == VALUES
+
+
+def test_server_without_its_log_does_not_start_if_it_cannot_list_its_replicas(tmp_path: Path) -> None:
+    """They would be trusted as soon as they are readable. A loop of links stands for missing permissions, which root ignores."""
+    root = tmp_path / "disk"
+    root.symlink_to(root)
+    server = Agent(tmp_path, "s1", "-server", f'-hcl=ranges {{ data_dir = "{root}" }}')
+    try:
+        assert server.start().wait() == 1
+    finally:
+        server.kill()
+    assert f"Make {root} readable and writable" in server.log()
 
 
 def count_unrebuilt(server: Agent) -> int:
@@ -268,6 +280,25 @@ def test_range_with_damage_to_each_replica_is_recovered_without_a_loss(tmp_path:
         assert call(servers[0], "range", "recover", "-all", "-yes").code == 0
         assert read_values(servers[0]) == VALUES
         cluster.wait_until_healthy(PREFIX)
+
+
+@pytest.mark.long
+def test_replicas_whose_logs_have_lost_their_ids_are_recovered(tmp_path: Path) -> None:
+    with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
+        servers = cluster.servers
+        write_values(servers[0])
+        wait_for_difference(cluster)
+        kill_all(servers)
+        for server, value in zip(servers, VALUES.values(), strict=True):
+            with closing(LogStore(locate_replica(server) / LOG_FILE)) as log:
+                log.set_meta(OWNER + CHECKSUM_SUFFIX, b"wrong")
+            flip_in(locate_replica(server), value)
+        copies = [shutil.copytree(locate_replica(each), tmp_path / f"copy-{each.name}") for each in servers[1:]]
+        result = run("operator", "recover", "-yes", str(locate_replica(servers[0])), *map(str, copies))
+        assert result.code == 0, result.err
+        start_all(servers)
+        assert call(servers[0], "range", "recover", "-all", "-yes").code == 0
+        assert read_values(servers[0]) == VALUES
 
 
 @pytest.mark.long

@@ -2,7 +2,7 @@
 
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -76,7 +76,11 @@ def _recover(args: Arguments) -> None:
 def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage], list[str]]:
     """Return the plans for the main group and for the others, and notes on what they leave out. Raises `RecoveryRefused`."""
     directories = list(map(Path, args.positional))
-    groups = [each for files in load_local_files(args.load_schema().features) for each in files.find_groups(directories).items()]
+    local_files = load_local_files(args.load_schema().features)
+    try:
+        groups = [each for files in local_files for each in files.find_groups(directories).items()]
+    except OSError as error:
+        raise RecoveryRefused(str(error)) from error
     notes: list[str] = []
     salvages = [salvage for name, replicas in groups if (salvage := _plan_group(name, replicas, notes))]
     if groups and not (directories[0] / RAFT_DIRECTORY).exists():
@@ -95,14 +99,15 @@ def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage],
         return None, salvages, ["The main group has a quorum, and is not changed.", *notes]
 
 
-def _plan_group(name: str, directories: Sequence[Path], notes: list[str]) -> _Salvage | None:
+def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) -> _Salvage | None:
     """Return None if a group needs no change or allows none. A refusal goes to `notes`, so that the other groups continue."""
+    own, *copies = replicas.items()
     others = []
     try:
-        first = read_survivor(directories[0])
-        for directory in directories[1:]:
+        first = read_survivor(*own)
+        for copy in copies:
             try:
-                others.append(read_survivor(directory))
+                others.append(read_survivor(*copy))
             except RecoveryRefused as refusal:
                 notes.append(f"A replica of {name} is left out: {refusal}")
         planned = plan_salvage([first, *others])

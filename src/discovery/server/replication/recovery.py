@@ -103,8 +103,11 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 # --- Read ---
 
 
-def read_survivor(data_directory: Path) -> Survivor:
-    """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`."""
+def read_survivor(data_directory: Path, default_id: ServerId | None = None) -> Survivor:
+    """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`.
+
+    A damaged log that has lost its ID gets `default_id`, or else the one in the file `node-id`.
+    """
     directory = data_directory / RAFT_DIRECTORY if (data_directory / RAFT_DIRECTORY).is_dir() else data_directory
     if (data_directory / LOG_FILE).exists():
         directory = data_directory
@@ -120,19 +123,19 @@ def read_survivor(data_directory: Path) -> Survivor:
                 if can_vote(recovered) or not list_set_aside(directory):
                     return _describe_intact(directory, log.read_owner(), recovered)
         except CorruptLog:
-            return _read_damaged(directory, is_set_aside=False)
-        return _read_damaged(directory, is_set_aside=True)
+            return _read_damaged(directory, default_id, is_set_aside=False)
+        return _read_damaged(directory, default_id, is_set_aside=True)
     except (StorageError, OSError) as error:
         raise RecoveryRefused(str(error)) from error
 
 
-def _read_damaged(directory: Path, *, is_set_aside: bool) -> Survivor:
+def _read_damaged(directory: Path, default_id: ServerId | None, *, is_set_aside: bool) -> Survivor:
     current = Remains(directory)
     is_repaired_alone = not is_set_aside and salvage_without_loss(current) is not None
     has_vote = is_repaired_alone and current.log.hard_state.vote != UNKNOWN_VOTE
     sources = (current, *map(Remains, () if has_vote else list_set_aside(directory)))
     id_file = directory.parent / "node-id"
-    owner = next(filter(None, (each.log.owner for each in sources)), None) or ServerId(id_file.read_text().strip().lower())
+    owner = next(filter(None, (each.log.owner for each in sources)), default_id) or ServerId(id_file.read_text().strip().lower())
     return _describe_salvaged(directory, owner, salvage(sources), sources, has_vote=has_vote)
 
 
