@@ -218,7 +218,7 @@ class Scene:
         return ERROR
 
     def count_subscriptions(self) -> float:
-        return self.replica._metrics.rpc_subscriptions.read()
+        return self.replica._metrics.rpc_subscriptions.value
 
 
 def judge(text: str) -> str:

@@ -42,7 +42,8 @@ class Management(Part):
         found = fleet.request(machine, "GET", "/v1/acl/token/self", token=self._secret)
         if found.status != 200:
             return False
-        method, body = rng.choice([("DELETE", None), ("DELETE", None), ("PUT", {"Policies": []})])
+        method = rng.choice(["DELETE", "DELETE", "PUT"])
+        body: dict[str, list[str]] | None = {"Policies": []} if method == "PUT" else None
         response = fleet.request(machine, method, f"/v1/acl/token/{found.json()['AccessorID']}", body)
         fleet.note(f"{method} of the token with {self._secret} on {machine}: {response.status}")
         assert response.status == 200 or fleet.has_had_outage, f"{method} of the management token on {machine}: {response}"

@@ -14,7 +14,6 @@ from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.forwarder import convert_error
 from discovery.wire import go_msgpack
 
-from . import helpers
 from .helpers import open_pool, start_rpc_server
 
 
@@ -48,7 +47,7 @@ async def fail_in_call(error: DiscoveryError) -> RpcError:
 
     async with start_rpc_server(execute) as address, open_pool() as pool:
         with pytest.raises(RpcError) as caught:
-            await pool.call(address, helpers.STATUS_LEADER, Empty())
+            await pool.call(address, methods.STATUS_LEADER, Empty())
     return caught.value
 
 

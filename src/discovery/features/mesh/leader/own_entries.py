@@ -120,7 +120,8 @@ def _merge_intentions(
     fallback = Intention(action=default)
     taken_ids = {row.id for row in remote.values()}
     merged: dict[ServicePair, Intention] = {}
-    patterns = {pair_key(row): row for row in (*_list_overlaps([*local.values(), *remote.values()]), *local.values())} | remote
+    patterns = {pair_key(row): row for row in (*_list_overlaps([*local.values(), *remote.values()]), *local.values())}
+    patterns.update(remote)
     for pair, pattern in sorted(patterns.items(), key=lambda item: (item[1].precedence, item[0])):
         deciding, own = _find_deciding(remote, pair) or fallback, _find_deciding(local, pair)
         if own is not None and pair_key(own) in denials and deciding.action != "deny" and _decision(own) != _decision(deciding):
