@@ -15,7 +15,6 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
-from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.identifiers import fold
@@ -183,7 +182,7 @@ async def read_merged(
         try:
             return await read(msgspec.structs.replace(request, merge_central_config=True))
         except DiscoveryError as error:
-            if error.kind is not ErrorKind.MERGE_UNSUPPORTED:
+            if "MergeCentralConfig True is not supported" not in error.text:
                 raise
     return await read(request)
 

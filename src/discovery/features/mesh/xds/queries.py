@@ -60,9 +60,7 @@ class Query(Generic[T]):
         await follow(
             partial(self._update, read),
             _PACING,
-            lambda error, _: self._publish(
-                self.value, RequestFailed(describe_error(error), status=error.status, kind=error.kind)
-            ),
+            lambda error, _: self._publish(self.value, RequestFailed(describe_error(error), status=error.status)),
             is_refusal=lambda error: self.value is None and is_lasting_refusal(error),
         )
 

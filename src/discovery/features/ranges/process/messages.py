@@ -83,12 +83,11 @@ class Cancel(msgspec.Struct, frozen=True, tag=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, tag=True):
-    """Reply to a `Call`, or its error in the form of `calls.encode_error`, with the name of its `ErrorKind`."""
+    """Reply to a `Call`, or its error in the form of `calls.encode_error`."""
 
     number: int
     reply: bytes = b""
     error: str = ""
-    kind: str = ""
 
 
 ToProcess = Settings | Assignment | ReportsWanted | Outcome
