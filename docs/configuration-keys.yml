@@ -295,7 +295,7 @@ Access control:
   acl.tokens.default: Token for requests that have none.
   acl.tokens.agent: Token for the agent's own requests. Defaults to `acl.tokens.default`.
   acl.tokens.agent_master: Token with which an operator manages this agent, even while no server responds.
-  acl.tokens.master: Secret of a management token that the leader creates.
+  acl.tokens.master: Secret of a management token that the leader creates, unless it was revoked.
   acl.tokens.replication: Token with which a secondary datacenter copies from the primary one.
   acl.tokens.config_file_service_registration: Token for services and checks from files that have none.
   acl.tokens.history: Token with which a client agent records its history. Defaults to `acl.tokens.agent`. Servers need none.

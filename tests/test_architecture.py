@@ -52,7 +52,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     ),
     "server": (
         "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
-        "execution", "leader", "external_data", "access", "replication", "timestamps",
+        "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
     ),
 }  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""
@@ -292,3 +292,55 @@ def test_no_pattern_repeats_a_group_possessively() -> None:
         for node in ast.walk(parse(module))
         if isinstance(node, ast.Constant) and re.search(r"(?<![\\(])\)(?:[*+?]|\{[\d,]+\})\+", str(node.value))
     ] == []
+
+
+ERROR_TEXT = re.compile(
+    r"(str|repr|describe_error)\([\w.]*(error|failure|refusal|outcome|cause)\)|[\w.]*(error|failure|refusal|outcome|cause)\.text"
+    r"|[\w.]+\.(what|error)|\w*error_text|\w+\['(What|Error)'\]"
+)
+"""Expressions that are the text of an error."""
+SEARCHES = {"startswith", "endswith", "find", "index", "count", "search", "match", "fullmatch", "findall"}
+READERS_OF_FOREIGN_ERRORS = {
+    # Errors of the operating system, of OpenSSL, of libraries and of etcd.
+    "features.cloud_join.aws",
+    "features.cloud_join.kubernetes",
+    "features.diagnostics.doctor.agent",
+    "features.migration.from_etcd.client",
+    "testing.launch",
+}
+
+
+def list_searches_of_error_texts(tree: ast.AST) -> Iterator[str]:
+    """Yield the expressions that search the text of an error, or compare it with a constant."""
+    for node in ast.walk(tree):
+        searched: list[ast.expr] = []
+        match node:
+            case ast.Compare(ops=[ast.In() | ast.NotIn()]):
+                searched = node.comparators
+            case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Constant(value=str(text))]) if text:
+                searched = [node.left]
+            case ast.Call(func=ast.Attribute(value=owner, attr=name)) if name in SEARCHES:
+                searched = [owner, *node.args]
+        if any(ERROR_TEXT.fullmatch(ast.unparse(each).removesuffix(".lower()")) for each in searched):
+            yield ast.unparse(node)
+
+
+def test_only_one_module_searches_texts_of_errors() -> None:
+    found = {module: list(list_searches_of_error_texts(parse(module))) for module in MODULES}
+    assert {module: searches for module, searches in found.items() if searches and module not in READERS_OF_FOREIGN_ERRORS} == {}
+    assert [module for module in READERS_OF_FOREIGN_ERRORS if not found[module]] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        '"No cluster leader" in error.text',
+        "any(text in str(query.error) for text in TEXTS)",
+        "failure.text.endswith(TEXT)",
+        "PATTERN.search(error.text)",
+        'error.text == "ACL not found"',
+        'error["What"].startswith("Permission denied")',
+    ],
+)
+def test_search_in_text_of_error_is_found(source: str) -> None:
+    assert list(list_searches_of_error_texts(ast.parse(source)))

@@ -122,7 +122,7 @@ class Connection:
         statuses, and `AgentUnavailable`.
         """
         target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(params)}" if params else "")
-        headers = {"Host": self._url.netloc}
+        headers = {"Host": self._url.netloc.rpartition("@")[2]}
         if token := self._read_token():
             headers["X-Consul-Token"] = token
         if json is not None:

@@ -23,7 +23,7 @@ from discovery.acl.permissions import (
 from discovery.acl.rules import parse
 from discovery.acl.sharing import is_decided_locally
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RemoteError, RequestFailed
 from discovery.model.requests import Request
 
 WRITE = Access.WRITE
@@ -84,12 +84,13 @@ def test_suggested_rule_for_a_tree_is_a_prefix() -> None:
     ("error", "expected"),
     [
         (TokenUnknown(), True),
-        (RequestFailed("rpc error: Permission denied"), True),
+        (RemoteError("rpc error: Permission denied"), True),
+        (RequestFailed("Permission denied"), False),
         (RequestFailed("No cluster leader"), False),
         (InvalidRequest('unknown key "Permission denied"'), False),
     ],
 )
-def test_refusal_is_recognized_by_its_text_unless_it_repeats_input(error: DiscoveryError, expected: bool) -> None:
+def test_refusal_is_recognized_by_its_kind(error: DiscoveryError, expected: bool) -> None:
     assert is_refusal(error) is expected
 
 

@@ -149,3 +149,14 @@ def test_only_the_primary_datacenter_accepts_an_auth_method_with_global_tokens(d
     method = {"Name": "sso", "Type": "jwt", "Config": {"JWTValidationPubKeys": [key.decode()]}}
     for agent, locality, status in ((0, "global", 200), (1, "global", 400), (1, "local", 200)):
         assert call(datacenters[agent], "PUT", "acl/auth-method", method | {"TokenLocality": locality})[0] == status
+
+
+def test_datacenter_without_token_replication_refuses_auth_methods_and_rules(datacenters: list[Agent]) -> None:
+    key = ec.generate_private_key(ec.SECP256R1()).public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    method = {"Name": "unused", "Type": "jwt", "Config": {"JWTValidationPubKeys": [key.decode()]}}
+    rule = {"AuthMethod": "unused", "BindType": "service", "BindName": "web"}
+    for path, body in (("auth-method", method), ("auth-method/unused", method), ("binding-rule", rule)):
+        status, text = call(datacenters[2], "PUT", f"acl/{path}", body)
+        assert status == 400
+        assert "Token replication is required for auth methods to function" in text
+    assert call(datacenters[2], "GET", "acl/auth-methods") == (200, [])

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from discovery.model.records import NO_INCOMING_CONNECTIONS
+from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 
 from .agents import SEEDS, SHORT_TIMEOUTS, Cluster, running, until
 from .virtual_agents import current_links, run_virtual_agents

@@ -171,10 +171,10 @@ def test_datacenter_that_becomes_secondary_keeps_its_services_and_denials(tmp_pa
 
         until(lambda: "delete them here: web => db (deny)" in secondary.log(), "the warning")
         deny(secondary, "api")
-        assert [is_allowed(secondary, source, "db") for source in ("web", "api", "job")] == [False, False, True]
+        assert [is_allowed(secondary, source, "db") for source in ("web", "api", "job")] == [False, False, False]
+        assert [is_allowed(primary, source, "db") for source in ("web", "api")] == [True, False]
         deny(primary, "web")
-        deny(primary, "api")
-        until(lambda: not is_allowed(secondary, "job", "db"), "the replication")
+        until(lambda: "replication of configuration entries and intentions started" in secondary.log(), "the plain copies")
         assert not is_allowed(secondary, "web", "db")
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.daemon.consul_servers import ConsulServerDetector
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import RemoteError
 from discovery.model.server_members import ALIVE, FAILED, LEFT
 from tests.local.helpers import run_ready_tasks
 
@@ -19,7 +19,7 @@ UNKNOWN = "rpc: can't find method Status.Bootstrap"
 )
 async def test_only_running_consul_server_stops_new_server(status: int, error: str, leaves: bool) -> None:
     async def probe(address: str) -> None:
-        raise RequestFailed(error)
+        raise RemoteError(error)
 
     left = asyncio.Event()
     detector = ConsulServerDetector(probe=probe, has_cluster=lambda: False, leave=left.set)

@@ -41,6 +41,8 @@ RESULTS = {
     "Secure and start": """
         web_token=$(discovery acl token create -service-identity=web -format=json | jq -r .SecretID)
         discovery intention create -deny web db
+        discovery intention create -allow web pay
+        discovery kv put site first
     """,
     "Add a datacenter": "expect_copies a; get 'catalog/nodes?dc=dc1' | jq -e 'length == 3'",
     "Restore the primary datacenter": """
@@ -53,13 +55,22 @@ RESULTS = {
         discovery intention create -allow web api
         if discovery acl bootstrap; then exit 1; fi
         until test "$(discovery catalog datacenters)" = dc2 && discovery keyring -list; do sleep 1; done
+        discovery intention create -replace -deny web pay
+        for host in $servers; do
+          ssh "root@$host" 'userdel --force discovery && rm -r /etc/discovery /var/lib/discovery && ip link set eth0 up'
+        done
+    """,
+    "Use the first site again": """
+        test "$(discovery kv get site)" = first
+        until test "$(discovery intention check web pay)" = Denied; do sleep 1; done
+        until discovery acl policy read -name=promoted; do sleep 1; done
     """,
 }
 """Commands that check the result of a section, by its heading."""
 RESTORE = "discovery snapshot restore "
 
 
-@pytest.mark.timeout(700)
+@pytest.mark.timeout(900)
 def test_page_adds_restores_and_promotes_a_datacenter(tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     shutil.copy(ROOT / "packaging/discovery.service", work)
@@ -71,7 +82,7 @@ def test_page_adds_restores_and_promotes_a_datacenter(tmp_path: Path) -> None:
     steps = "".join(f"{commands}{RESULTS.get(heading, '')}\n" for heading, commands in sections.items())
     # The copies must also outlast the time in which the primary datacenter is empty.
     assert RESTORE in steps
-    steps = steps.replace(RESTORE, f"wait_for 'catalog/nodes?dc=dc1'; expect_copies empty\n{RESTORE}")
+    steps = steps.replace(RESTORE, f"wait_for 'catalog/nodes?dc=dc1'; expect_copies empty\n{RESTORE}", 1)
     with network(8) as hosts:
         commands = prepare_machines(tmp_path / "machines", hosts) + add_programs_to_path(SET_UP + steps)
-        run_commands(commands, tmp_path, timeout_seconds=600)
+        run_commands(commands, tmp_path, timeout_seconds=800)

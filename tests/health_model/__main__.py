@@ -8,7 +8,18 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from .history import FIRST_FEDERATION_SEED, FIRST_HOSTILE_SEED, FIRST_MESH_SEED, Result, list_kinds, parse_steps, reduce, simulate
+from .history import (
+    FIRST_FEDERATION_SEED,
+    FIRST_HOSTILE_SEED,
+    FIRST_MESH_SEED,
+    FIRST_REVOCATION_SEED,
+    FIRST_UNAPPLIED_SEED,
+    Result,
+    list_kinds,
+    parse_steps,
+    reduce,
+    simulate,
+)
 from .planted import BUGS, FEDERATION_BUGS, plant
 
 
@@ -16,6 +27,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/simulate", description=__doc__)
     profiles = f"from {FIRST_FEDERATION_SEED} on, three datacenters; from {FIRST_MESH_SEED} on, virtual IPs"
     profiles += f"; from {FIRST_HOSTILE_SEED} on, hostile members"
+    profiles += f"; from {FIRST_UNAPPLIED_SEED} on, entries that one server cannot apply"
+    profiles += f"; from {FIRST_REVOCATION_SEED} on, a revoked management token"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")

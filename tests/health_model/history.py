@@ -21,6 +21,7 @@ from .faults import Faults
 from .fleet import Fleet, Part
 from .hostile import Hostile
 from .keys import Keys
+from .management import Management
 from .operators import Operators
 from .ranges import Ranges
 from .recorders import Recorders
@@ -28,6 +29,7 @@ from .rights import Rights
 from .services import Services
 from .steps import KINDS, Kind
 from .tokens import Tokens
+from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
@@ -40,7 +42,13 @@ FIRST_MESH_SEED: Final = 2_000_000
 """The fleets from this seed to `FIRST_HOSTILE_SEED` have one datacenter, and services of the mesh."""
 HOSTILE_PARTS: Final = (Operators, Faults, Hostile)
 FIRST_HOSTILE_SEED: Final = 3_000_000
-"""The fleets of this seed and all later ones have one datacenter, and hostile members."""
+"""The fleets from this seed to `FIRST_UNAPPLIED_SEED` have one datacenter, and hostile members."""
+UNAPPLIED_PARTS: Final = (Operators, Faults, Keys, Unapplied)
+FIRST_UNAPPLIED_SEED: Final = 4_000_000
+"""The fleets from this seed to `FIRST_REVOCATION_SEED` have one datacenter, and entries that one server cannot apply."""
+REVOCATION_PARTS: Final = (Operators, Faults, Management)
+FIRST_REVOCATION_SEED: Final = 5_000_000
+"""The fleets of this seed and all later ones have one datacenter, and revoke the configured management token."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -89,6 +97,10 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_REVOCATION_SEED:
+        return REVOCATION_PARTS
+    if seed >= FIRST_UNAPPLIED_SEED:
+        return UNAPPLIED_PARTS
     if seed >= FIRST_HOSTILE_SEED:
         return HOSTILE_PARTS
     return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS

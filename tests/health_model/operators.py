@@ -5,6 +5,8 @@ import signal
 from functools import partial
 from typing import Any, Final
 
+from tests.cluster.unapplied_entries import remove_planted_tracebacks
+
 from .fleet import REFUSED, Fleet, Machine, Part
 from .steps import operation
 
@@ -224,7 +226,7 @@ class Operators(Part):
 
     def check_history(self) -> None:
         for machine in (*self.fleet.machines, *self.fleet.retired):
-            before, found, after = machine.log().partition("Traceback")
+            before, found, after = remove_planted_tracebacks(machine.log()).partition("Traceback")
             assert not found, f"{machine} has logged an internal error: {before[-300:]}{found}{after[:3000]}"
             # The leader also compares by itself, and a later snapshot or restore can end a difference.
             _, found, after = machine.log().partition("state of a server differs")

@@ -8,6 +8,8 @@ from .history import (
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_REVOCATION_SEED,
+    FIRST_UNAPPLIED_SEED,
     MIN_FAULTS,
     MIN_OPERATIONS,
     Step,
@@ -29,6 +31,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
+        *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -43,6 +46,23 @@ def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
     names = ["join_as_hostile", "change_hostile_tags", "join_as_hostile", "register_as_hostile", "end_hostile"] * 4
     result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
     assert not result.failure, result.describe()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_revoked_management_token_stays_revoked_in_a_fleet() -> None:
+    names = ["revoke_management_token", "lose_data_keep_id", "settle", "kill_all_servers"]
+    result = simulate(FIRST_REVOCATION_SEED, [Step(name, number) for number, name in enumerate(names)])
+    assert not result.failure, result.describe()
+    assert result.counts["revoke_management_token"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> None:
+    result = simulate(FIRST_UNAPPLIED_SEED, [Step("write_unappliable_entry", 0), Step("read_at_frozen_server", 1)])
+    assert not result.failure, result.describe()
+    assert result.counts["read_at_frozen_server"] == 1
 
 
 @pytest.mark.long

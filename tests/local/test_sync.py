@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.acl.identity import PermissionDenied
 from discovery.acl.settings import TokenSlots
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer, scale_factor
@@ -500,7 +501,7 @@ def test_failed_push_stops_remaining_pushes() -> None:
     simulate(scenario())
 
 
-@pytest.mark.parametrize("error", [RequestFailed("Permission denied", status=403), RemoteError("ACL not found")])
+@pytest.mark.parametrize("error", [PermissionDenied("Permission denied"), RemoteError("ACL not found")])
 def test_denied_push_is_retried_only_by_full_sync(error: RequestFailed) -> None:
     async def scenario() -> None:
         catalog = Catalog()
@@ -534,7 +535,7 @@ def test_deregistration_of_unknown_service_succeeds() -> None:
             agent.local.add_service(ServiceSpec(name="web"))
             await run_ready_tasks()
             catalog.refuse = lambda method, request: (
-                RequestFailed("Unknown service 'web'") if method == methods.CATALOG_DEREGISTER else None
+                RemoteError("Unknown service 'web'") if method == methods.CATALOG_DEREGISTER else None
             )
             agent.local.remove_service("web")
             await run_ready_tasks()

@@ -10,7 +10,8 @@ from discovery.model.errors import RequestLimitExceeded
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.request_limits import RequestLimits, wait_for_client
 from discovery.telemetry import Metrics
-from discovery.transport.rpc.forwarder import parse_error
+from discovery.transport.rpc.client import RpcError
+from discovery.transport.rpc.forwarder import convert_error
 
 
 def create_limits(mode: str = "enforcing", **rates: float) -> RequestLimits:
@@ -25,7 +26,7 @@ def test_reads_and_writes_have_separate_limits() -> None:
         with pytest.raises(RequestLimitExceeded) as refused:
             limits.check(method, is_leader=True)
         assert refused.value.status == status
-        assert parse_error(f"rpc error making call: {refused.value}").status == status
+        assert convert_error(RpcError(f"rpc error making call: {refused.value}")).status == status
     for _ in range(10):
         limits.check(methods.STATUS_LEADER, is_leader=True)
 

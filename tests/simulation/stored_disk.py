@@ -69,15 +69,16 @@ class StoredDisk(Disk):
         after.mkdir(parents=True)
         wal = before / WRITE_AHEAD_LOG
         shutil.copy(before / MARK, after)
+        shutil.copy(before / DATABASE, after)
         synced = wal.read_bytes() if wal.exists() else b""
         if write is not None:
             self._store(write)
             written = wal.read_bytes()
             synced = synced or written[:WAL_HEADER]
-            synced += tear(written[len(synced) :], SECTOR, rng)
+            # The checkpoint after a configuration empties the file. Nothing of that write remains then.
+            synced += tear(written[len(synced) :], SECTOR, rng) if written else b""
             self._counters["torn writes dropped"] += 1
         (after / WRITE_AHEAD_LOG).write_bytes(synced)
-        shutil.copy(before / DATABASE, after)
         self.close()
         shutil.rmtree(before)
         self._life += 1

@@ -111,10 +111,17 @@ def test_missing_log_file_is_detected(tmp_path: Path, name: str) -> None:
     assert check_intact_or_reported(image) == "reported"
 
 
-def test_log_opens_without_the_acknowledged_write_count(tmp_path: Path) -> None:
-    image = write_log(tmp_path / "log", WRITES)
+@pytest.mark.parametrize("content", [None, b"", bytes(12), b"\x28" + bytes(5)], ids=["missing", "empty", "zeroed", "cut"])
+@pytest.mark.parametrize("close", [False, True], ids=["killed", "stopped"])
+def test_log_without_a_valid_count_is_refused(tmp_path: Path, content: bytes | None, close: bool) -> None:
+    image = write_log(tmp_path / "log", WRITES, close=close)
     (image / "raft.db.mark").unlink()
-    assert check_intact_or_reported(image) == "intact"
+    if content is not None:
+        (image / "raft.db.mark").write_bytes(content)
+    # A refused start must not make the next one succeed.
+    for _ in range(2):
+        with pytest.raises(CorruptLog, match=r"raft\.db\.mark is missing or invalid, so writes after index 40 may be lost"):
+            read_log(image)
 
 
 def test_zeroed_pages_never_return_wrong_entries(tmp_path: Path) -> None:

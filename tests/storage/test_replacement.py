@@ -3,8 +3,10 @@
 import itertools
 import os
 import shutil
+import sqlite3
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,7 +16,7 @@ from discovery.storage.errors import DataDirectoryLocked
 from discovery.storage.log import StoredLog
 from discovery.storage.replacement import finish_replacement, list_set_aside, set_aside
 from discovery.storage.snapshots import SnapshotStore
-from tests.storage.rig import SERVER, entries, meta, open_log, read_log, write_log
+from tests.storage.rig import SERVER, crash_image, entries, meta, open_log, read_log, write_log
 
 OWNER = ServerId(SERVER)
 EMPTY = StoredLog(HardState(1, UNKNOWN_VOTE), 0, [])
@@ -78,3 +80,39 @@ def test_files_of_a_running_server_are_not_set_aside(tmp_path: Path) -> None:
     with closing(open_log(tmp_path)), pytest.raises(DataDirectoryLocked):
         set_aside(tmp_path, OWNER)
     assert not list_set_aside(tmp_path)
+
+
+def test_power_loss_at_any_step_of_the_first_start_causes_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each image has the count as it was last synced. SQLite syncs its own files."""
+    directory, numbers, synced = tmp_path / "log", itertools.count(), [b""]
+    directory.mkdir()
+    mark, fsync, connect = directory / "raft.db.mark", os.fsync, sqlite3.connect
+
+    def lose_power(*_: object) -> None:
+        (crash_image(directory, tmp_path / f"crash{next(numbers)}") / mark.name).write_bytes(synced[-1])
+
+    def sync(descriptor: int) -> None:
+        lose_power()
+        fsync(descriptor)
+        if mark.exists() and os.path.samestat(os.fstat(descriptor), mark.stat()):
+            synced.append(mark.read_bytes())
+
+    def connect_with_trace(*args: Any, **kwargs: Any) -> sqlite3.Connection:
+        database: sqlite3.Connection = connect(*args, **kwargs)
+        database.set_trace_callback(lose_power)
+        return database
+
+    monkeypatch.setattr(os, "fsync", sync)
+    monkeypatch.setattr(sqlite3, "connect", connect_with_trace)
+    with closing(open_log(directory)) as log:
+        log.claim(OWNER)
+        log.append(entries(1, 2), HardState(1, ""))
+        lose_power()
+    monkeypatch.undo()
+    assert {len(read_log(image).entries) for image in tmp_path.glob("crash*")} == {0, 2}
+
+
+def test_copy_of_a_log_can_be_opened(tmp_path: Path) -> None:
+    with closing(open_log(write_log(tmp_path / "log", 5))) as log:
+        log.copy_to(tmp_path / "copy")
+        assert read_log(tmp_path / "copy") == log.load()

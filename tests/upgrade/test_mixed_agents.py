@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+from dnslib import RCODE
 
 from tests.cluster.agents import Cluster, running, until
 from tests.cluster.watching import watch_one_change
@@ -49,3 +50,12 @@ def test_client_reads_the_history_of_the_other_release(cluster: Cluster) -> None
     server, client = cluster.agents
     server.http("PUT", "/v1/catalog/register", {"Node": "recorded", "Address": "192.0.2.1", "Check": {"Name": "up"}})
     until(lambda: client.http("GET", "/v1/history/checks?node=recorded")["Rows"], "the recorded check")
+
+
+def test_client_understands_errors_of_the_other_release(cluster: Cluster) -> None:
+    _, client = cluster.agents
+    assert client.status_of("GET", "/v1/query/unknown/execute")[::2] == (404, b"Query not found")
+    assert client.dns("web.service.unknown.consul").header.rcode == RCODE.NXDOMAIN
+    status, _, text = client.status_of("PUT", "/v1/session/create", {"Checks": ["nothing"]})
+    assert status == 500
+    assert text.endswith(b"Missing check 'nothing' registration")

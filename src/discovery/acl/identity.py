@@ -5,6 +5,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from discovery.model.error_kinds import REFUSAL_KINDS, ErrorKind
 from discovery.model.errors import DiscoveryError
 
 from .authorizer import ALLOW_ALL, Authorizer
@@ -20,6 +21,16 @@ class PermissionDenied(DiscoveryError):
     """Refusal of a request whose token is valid, but lacks a permission. Clients match the first words of the text."""
 
     status = 403
+    kind = ErrorKind.PERMISSION_DENIED
+
+
+class TokenUnchecked(PermissionDenied):
+    """Temporary refusal by an agent that cannot find out whether a token is valid."""
+
+    kind = ErrorKind.TOKEN_UNCHECKED
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"Permission denied: the token cannot be checked, because {reason}")
 
 
 class TokenUnknown(DiscoveryError):
@@ -29,24 +40,17 @@ class TokenUnknown(DiscoveryError):
 
     def __init__(self, *, needs_bootstrap: bool = False) -> None:
         cause = "ACL system must be bootstrapped before making any requests that require authorization: "
-        super().__init__(f"{cause if needs_bootstrap else ''}ACL not found")
-
-
-_REFUSALS: Final = ("Permission denied", "ACL not found")
+        kind = ErrorKind.NEEDS_BOOTSTRAP if needs_bootstrap else ErrorKind.TOKEN_UNKNOWN
+        super().__init__(f"{cause if needs_bootstrap else ''}ACL not found", kind=kind)
 
 
 def is_refusal(error: DiscoveryError) -> bool:
-    """Return whether `error` refuses a request because of its token. Errors of other agents arrive only as text."""
-    return error.status != 400 and any(text in error.text for text in _REFUSALS)
-
-
-def is_unchecked(error_text: str) -> bool:
-    """Return whether a refusal is temporary: an agent that cannot reach the owner of a token refuses it too."""
-    return "token cannot be checked" in error_text
+    """Return whether `error` refuses a request because of its token."""
+    return error.kind in REFUSAL_KINDS
 
 
 def is_lasting_refusal(error: DiscoveryError) -> bool:
-    return is_refusal(error) and not is_unchecked(error.text)
+    return is_refusal(error) and error.kind is not ErrorKind.TOKEN_UNCHECKED
 
 
 _HIDDEN_NAME_ADVICE: Final = "an operator finds its name with: discovery acl denials"

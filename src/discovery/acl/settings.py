@@ -59,7 +59,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     requires_key_list: bool = False
     """Whether recursive reads of keys need the access `list`."""
     initial_management: str = ""
-    """Secret of a management token that the leader creates."""
+    """Secret of a management token that the leader creates, unless it was revoked."""
     initial_tokens: dict[str, str] = {}
     """Secrets of further tokens that the first leader creates, by the keys of `INITIAL_POLICIES`. Empty ones are not set."""
     primary_datacenter: str = ""

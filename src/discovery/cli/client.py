@@ -17,6 +17,8 @@ from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import find_kind
 from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import hide_credentials
 
@@ -64,6 +66,7 @@ class StatusError(RequestError):
         self.status = status
         self.is_html = body.lstrip()[:20].lower().startswith((b"<!doctype", b"<html", b"<head", b"<body", b"<h1", b"<?xml"))
         self.text = "a web page, probably from another program than an agent" if self.is_html else body.decode(errors="replace")
+        self.kind = find_kind(self.text, status)
         super().__init__(f"Unexpected response code: {status} ({self.text})", advice)
 
 
@@ -166,11 +169,11 @@ class Client(NamedTuple):
         source, advice = self.endpoint.token_source, ""
         if status != 403 or source is None:
             return StatusError(status, body)
-        # Other errors with these words concern a token that the request names, or ACLs before their bootstrap.
-        is_unknown = body.endswith(b"ACL not found") and not (b"does not exist" in body or b"bootstrapped" in body)
-        if source and (is_unknown or (path == "/v1/acl/token/self" and b"does not exist" in body)):
+        kind = StatusError(status, body).kind
+        is_unknown, is_denied = kind is ErrorKind.TOKEN_UNKNOWN, kind in (ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED)
+        if source and (is_unknown or (path == "/v1/acl/token/self" and kind is ErrorKind.ACL_OBJECT_MISSING)):
             advice = f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
-        elif not source and (is_unknown or (b"Permission denied" in body and path not in _WITHOUT_TOKEN)):
+        elif not source and (is_unknown or (is_denied and path not in _WITHOUT_TOKEN)):
             advice = f"No token was given. {SET_TOKEN}"
         return StatusError(status, body, advice)
 

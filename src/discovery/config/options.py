@@ -169,7 +169,7 @@ class AclTokens(Section, frozen=True, kw_only=True):
     agent_master: Secret = ""
     """For an operator on this agent, also while no server can be reached."""
     master: Secret = ""
-    """Secret of a management token that the leader creates."""
+    """Secret of a management token that the leader creates, unless it was revoked."""
     replication: Secret = ""
     config_file_service_registration: Secret = ""
     dns: Secret = ""

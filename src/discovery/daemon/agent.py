@@ -35,8 +35,10 @@ from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
 from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
-from discovery.server.replication.raft_node import open_storage
-from discovery.storage.errors import StorageError
+from discovery.server.external_files import load_local_files
+from discovery.server.replication.raft_node import Storage, open_storage
+from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
+from discovery.storage.force_configuration import can_vote
 from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.tasks.response_memory import get_response_memory
@@ -59,7 +61,7 @@ from .features import EnabledFeatures
 from .forwarding.client import ClientMode
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
-from .identity import DataDirectory, create_volatile_node_id
+from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 from .lookups import LookupDelegate
@@ -375,14 +377,16 @@ class Agent:
                 directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
             else:
                 directory = data_dir / "raft"
+            try:
+                storage = await asyncio.to_thread(self._open_storage, directory, is_temporary=data_dir is None)
+            except DataDirectoryOwnerMismatch as error:
+                raise StartFailed(explain_other_owner(directory.parent, self.node_id, error.owner)) from None
             return ServerMode(
                 self._schema,
                 options,
                 self.node_id,
                 directory,
-                await asyncio.to_thread(
-                    open_storage, self._schema, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None
-                ),
+                storage,
                 self.gossip,
                 access=self.access,
                 tls=tls,
@@ -401,6 +405,17 @@ class Agent:
             on_new_server=lambda: self.syncer.request_full_sync(),
             features=self._schema.features,
         )
+
+    def _open_storage(self, directory: Path, *, is_temporary: bool) -> Storage:
+        """Open the files of the main group. If they have lost something, those of the other groups may have too."""
+        storage = open_storage(self._schema, directory, ServerId(self.node_id), _log, is_temporary=is_temporary)
+        try:
+            for files in () if is_temporary or can_vote(storage.recovered) else load_local_files(self._schema.features):
+                files.distrust(self.options, directory)
+        except BaseException:
+            storage.log_store.close()
+            raise
+        return storage
 
     def _create_syncer(self) -> Syncer:
         options = self.options

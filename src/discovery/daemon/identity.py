@@ -151,20 +151,27 @@ class DataDirectory:
         if configured and stored != configured:
             raise IdentityError(
                 f"data_dir {self.path} belongs to node {stored}, not to the configured node_id {configured}; "
-                "use the data_dir of this node or remove node_id from the configuration"
+                "use the data_dir of this node or remove node_id from the configuration. "
+                f"If {self.path / 'node-id'} is damaged, write the configured ID into it"
             )
 
     def _read_log_owner(self) -> str:
         """Return the ID of the server whose Raft log is in the directory, or "" if none can be read. Raises `StorageError`."""
         file = self.path / "raft" / LOG_FILE
-        if not file.exists():
-            return ""
-        try:
-            with closing(LogStore(file)) as log:
+        if file.exists():
+            with suppress(CorruptLog), closing(LogStore(file)) as log:
                 return log.read_owner() or ""
-        except CorruptLog:
-            with _using(file):
-                return DamagedLog(file).owner or ""
+        with _using(file):
+            return DamagedLog(file).owner or ""
+
+
+def explain_other_owner(data_dir: Path, node_id: str, owner: str) -> str:
+    """Return the error for a server whose Raft log belongs to `owner`."""
+    return (
+        f"{data_dir / 'node-id'} has the ID {node_id}, but the Raft log belongs to server {owner}; if this is that server, write "
+        "that ID into the file, and into node_id if it is set; if the log is a copy from another server, start with an empty "
+        "data_dir, which loses the copied data"
+    )
 
 
 @contextmanager

@@ -28,7 +28,8 @@ from discovery.model import methods
 from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, applies_to, build_marker_prefix, parse_marker
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, get_kind
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import (
@@ -96,7 +97,6 @@ _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
 _MAX_REJECTED_SYNCS: Final = 5
 """Full syncs in a row that can read but not write, after which a failed registration no longer delays other updates."""
-_NOT_REGISTERED_ERRORS: Final = ("Unknown service", "Unknown check")
 
 
 _Update = TypeVar("_Update", RegisterRequest, DeregisterRequest)
@@ -311,7 +311,8 @@ class Syncer:
     def _has_waited_for_first_leader(self, error: Exception, started: float) -> bool:
         """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""
         waited_seconds = asyncio.get_running_loop().time() - started
-        return not self._synced_once.is_set() and NoLeader().text in str(error) and waited_seconds >= _FIRST_RETRY_SECONDS
+        kind = get_kind(error.__cause__ if isinstance(error, PushFailed) else error)
+        return not self._synced_once.is_set() and kind is ErrorKind.NO_LEADER and waited_seconds >= _FIRST_RETRY_SECONDS
 
     def _schedule_retry(self) -> None:
         self._schedule_full_sync(min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16)))
@@ -819,7 +820,7 @@ class Syncer:
                 self._refused[action, subject, key, request.token] = request
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, error=error.text))
                 return False
-            if is_registration or not any(text in error.text for text in _NOT_REGISTERED_ERRORS):
+            if is_registration or error.kind is not ErrorKind.NOT_REGISTERED:
                 self._errors.append(error)
                 self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
                 return None

@@ -4,7 +4,7 @@ A token grants the permissions of its policies, its roles and its identities. Fi
 HTTP API, and the messages are those of Consul 1.8.7, as observed.
 """
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -14,6 +14,9 @@ from .naming import always, new_dict, new_list, null
 from .records import Record
 from .requests import QueryMeta, QueryOptions, Request
 from .timestamp import Timestamp
+
+REVOCATION_PREFIX: Final = "builtin/revoked-"
+"""Start of the names of the roles that record revoked secrets (`server.leader.revocations`)."""
 
 
 class AclLink(Record, frozen=True):

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from . import methods as m
 from .commands import OriginChange
+from .error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from .errors import DiscoveryError, RequestFailed
 
 
@@ -46,18 +47,18 @@ ORIGIN: Final = Capability(
 )
 
 
-_UNAVAILABLE: Final = "is not available until all servers support it"
-
-
 class CapabilityUnavailable(RequestFailed):
     """Request that was not executed, because some servers do not know its capability."""
 
+    kind = ErrorKind.CAPABILITY_UNAVAILABLE
+
     def __init__(self, capability: Capability, servers: Iterable[str]) -> None:
         super().__init__(
-            f'feature "{capability.name}" {_UNAVAILABLE}: upgrade and start these servers, or remove them: {", ".join(servers)}'
+            f'feature "{capability.name}" is not available until all servers support it:'
+            f" upgrade and start these servers, or remove them: {', '.join(servers)}"
         )
 
 
 def is_unavailable(error: DiscoveryError) -> bool:
-    """Return whether a request failed because a server is too old for it. Errors of other servers arrive as text."""
-    return _UNAVAILABLE in error.text or "rpc: can't find" in error.text
+    """Return whether a request failed because a server is too old for it."""
+    return error.kind in UNAVAILABLE_KINDS

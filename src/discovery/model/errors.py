@@ -1,14 +1,20 @@
-"""Errors that packages pass to each other. Each has Consul's text, which clients match, and an HTTP status."""
+"""Errors that packages pass to each other. Each has Consul's text, which clients match, an HTTP status and a kind."""
+
+from .error_kinds import REFUSAL_KINDS, ErrorKind
+from .error_texts import find_kind
 
 
 class DiscoveryError(Exception):
     """Expected failure that is reported to the client. `status` is the HTTP status of the response."""
 
     status = 500
+    kind = ErrorKind.OTHER
 
-    def __init__(self, text: str, *, status: int | None = None) -> None:
+    def __init__(self, text: str, *, status: int | None = None, kind: ErrorKind | None = None) -> None:
         super().__init__(text)
         self.text = text
+        if kind is not None:
+            self.kind = kind
         if status is not None:
             self.status = status
 
@@ -49,16 +55,20 @@ class NewerFormat(RequestFailed):
 
 
 class RemoteError(RequestFailed):
-    """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls."""
+    """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls.
 
-    def __init__(self, text: str, *, status: int | None = None) -> None:
-        super().__init__(f"rpc error making call: {text}", status=status)
+    Without a `kind`, it is an error of Consul or of release 0.3.0, whose text decides.
+    """
+
+    def __init__(self, text: str, *, status: int | None = None, kind: ErrorKind | None = None) -> None:
+        kind = kind or find_kind(text, status or 0)
+        super().__init__(f"rpc error making call: {text}", status=403 if kind in REFUSAL_KINDS else status, kind=kind)
 
 
 class Moved(RequestFailed):
     """Request that was not executed, because its Raft group does not serve one of its keys at present. It may be repeated.
 
-    After RPC, only the status identifies it (`is_moved`): the texts of other errors contain keys, which clients choose.
+    After RPC, its status identifies it (`is_moved`), because release 0.3.0 sends that too.
     """
 
     status = 421
@@ -66,6 +76,8 @@ class Moved(RequestFailed):
 
 class NoLeader(DiscoveryError):
     """Absence of a leader for longer than the RPC hold timeout. `reason` explains it to the operator, if the cause is known."""
+
+    kind = ErrorKind.NO_LEADER
 
     def __init__(self, reason: str = "") -> None:
         super().__init__("No cluster leader")
@@ -78,6 +90,8 @@ class NoLeader(DiscoveryError):
 
 class NoServers(DiscoveryError):
     """Client agent without any known server."""
+
+    kind = ErrorKind.NO_SERVERS
 
     def __init__(self) -> None:
         super().__init__("No known Consul servers")
@@ -100,11 +114,14 @@ class RequestLimitExceeded(DiscoveryError):
             text = "rate limit exceeded for operation that can only be performed by the leader, try again later"
         else:
             text = "rate limit exceeded, try again later or against a different server"
-        super().__init__(text, status=503 if needs_leader else 429)
+        kind = ErrorKind.LEADER_REQUEST_LIMIT if needs_leader else ErrorKind.REQUEST_LIMIT
+        super().__init__(text, status=503 if needs_leader else 429, kind=kind)
 
 
 class NoPathToDatacenter(DiscoveryError):
     """Datacenter that is neither the local one nor in the WAN pool."""
+
+    kind = ErrorKind.NO_PATH_TO_DATACENTER
 
     def __init__(self) -> None:
         super().__init__("No path to datacenter")
@@ -112,6 +129,8 @@ class NoPathToDatacenter(DiscoveryError):
 
 class OutcomeUnknown(DiscoveryError):
     """Write that may or may not be applied. It must not be retried automatically."""
+
+    kind = ErrorKind.OUTCOME_UNKNOWN
 
     def __init__(self, text: str = "leadership lost while committing log") -> None:
         super().__init__(text)
@@ -121,6 +140,7 @@ class CertificateRateExceeded(DiscoveryError):
     """Request for a certificate over the limit of the certificate authority (`CSRMaxPerSecond`)."""
 
     status = 429
+    kind = ErrorKind.CERTIFICATE_LIMIT
 
     def __init__(self) -> None:
         super().__init__("Rate limit reached, try again later")
@@ -130,10 +150,6 @@ class ViewInvalid(DiscoveryError):
     """End of a subscription after which the subscriber must not use its instances, for example because its token has changed."""
 
     status = 409
-
-
-ACROSS_KEY_GROUPS = "a transaction cannot span key groups"
-"""Part of the text with which a transaction is refused if different Raft groups may store its keys."""
 
 
 def is_client_status(status: int) -> bool:
@@ -146,6 +162,11 @@ def get_client_status(error: object) -> int:
     return error.status if isinstance(error, DiscoveryError) and is_client_status(error.status) else 0
 
 
+def get_kind(error: object) -> ErrorKind:
+    """Return the kind of any exception or outcome."""
+    return error.kind if isinstance(error, DiscoveryError) else ErrorKind.OTHER
+
+
 def is_moved(error: object) -> bool:
     """Return whether an outcome is the error `Moved`, also if another agent has returned it."""
     return isinstance(error, DiscoveryError) and error.status == Moved.status
@@ -153,9 +174,9 @@ def is_moved(error: object) -> bool:
 
 def is_unknown_method(error: DiscoveryError) -> bool:
     """Return whether a server has refused a call because it lacks the RPC method."""
-    return "can't find method" in error.text
+    return error.kind is ErrorKind.UNKNOWN_METHOD
 
 
 def lacks_path(error: DiscoveryError) -> bool:
     """Return whether an error is `NoPathToDatacenter`, also if another agent has returned it."""
-    return error.text.endswith(NoPathToDatacenter().text)
+    return error.kind is ErrorKind.NO_PATH_TO_DATACENTER

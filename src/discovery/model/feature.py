@@ -121,7 +121,10 @@ class Feature(NamedTuple):
     metrics: tuple[Metric, ...] = ()
 
     has_external_data: bool = False
-    """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`)."""
+    """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`).
+
+    Its `local_files.py` finds their files (`server/external_files.py`).
+    """
     snapshot_format: SnapshotFormat | None = None
     """Snapshots of another program that it converts."""
 

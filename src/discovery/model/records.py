@@ -604,8 +604,6 @@ class AutopilotConfig(Record, frozen=True):
     modify_index: int = always(int)
 
 
-NO_INCOMING_CONNECTIONS = "none of them connects to this server"
-"""Part of the reason for a missing leader, by which `doctor` recognizes a closed server port."""
 COMMITS_STALLED = "no write committed"
 """First words of `RaftServer.progress` for a leader whose commit index stands still."""
 

@@ -654,7 +654,10 @@ class AutopilotSetRequest(Request, frozen=True, kw_only=True):
 
 
 class ServerHealth(Record, frozen=True):
-    """Health of a server, as returned by `operator/autopilot/health`."""
+    """Health of a server, as returned by `operator/autopilot/health`.
+
+    `problem` is the reason why its state has not been current since the time `problem_since`. Consul has neither field.
+    """
 
     id: str = always(str)
     name: str = always(str)
@@ -668,6 +671,8 @@ class ServerHealth(Record, frozen=True):
     healthy: bool = always(bool)
     voter: bool = always(bool)
     stable_since: str = always(str)
+    problem: str = ""
+    problem_since: str = ""
 
 
 class OperatorHealthReply(Record, frozen=True, kw_only=True):

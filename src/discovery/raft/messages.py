@@ -88,17 +88,20 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a follower reports about its disk. The core only delivers it.
+    """What a follower reports about its disk and its state. The core only delivers it.
 
     `can_lead`: it has ample space, and no other reason to refuse the leadership. `is_resting`: it has recently given up the
     leadership because of its disk. Almost all recent writes to its log took at most `max_write_seconds` (None: unknown), and at
-    least `min_write_seconds`.
+    least `min_write_seconds`. `condition` names the reason why its state has not been current since the Unix time `since`. It is
+    empty if the state is current, and from release 0.3.0.
     """
 
     can_lead: bool = False
     is_resting: bool = False
     max_write_seconds: Annotated[float, msgspec.Meta(ge=0)] | None = None
     min_write_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    condition: str = ""
+    since: Annotated[int, msgspec.Meta(ge=0, le=1 << 36)] = 0
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):

@@ -2,10 +2,11 @@
 
 import logging
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -67,6 +68,19 @@ class Protection(Protocol):
 
     def is_removed(self, server_id: ServerId) -> bool:
         """Return whether the Raft connections of a former server are refused."""
+
+
+class OtherComparison(NamedTuple):
+    """Result of the comparison in another Raft group, such as `range 7`. Its `id`s are those of the servers of the replicas."""
+
+    name: str
+    result: StateComparison
+    repair: Callable[[str], Awaitable[None]]
+    """Repairs the replica on the server with this ID if it differs. Raises `DiscoveryError`."""
+
+
+async def _compare_nothing() -> list[OtherComparison]:
+    return []
 
 
 async def _do_nothing() -> None:
@@ -215,12 +229,16 @@ class ServerContext(GroupContext):
     """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
     child_processes: ChildProcesses
     """Add a process here to give it connections of the server port."""
+    acl_deletions: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
     get_comparison: Callable[[], StateComparison] = StateComparison
     """Returns the last comparison of the servers' states. It is empty unless this server leads."""
+    compare_other_groups: Callable[[], Awaitable[list[OtherComparison]]] = _compare_nothing
+    """Compares the replicas of each Raft group that a feature runs."""
     restart_without_log: Callable[[float], Awaitable[None]] | None = None
     """Makes the agent stop after some seconds, set its log and snapshots aside, and start again. None: it has no data directory.
 

@@ -117,6 +117,7 @@ class Group(Generic[IdentitiesT]):
             max_wait=options.max_query_time,
             finish_entry=replica.finish_entry,
             catch_up=self._catch_up,
+            is_frozen=lambda: replica.condition.is_frozen,
         )
         self.lock_delays = LockDelays(replica, store)
         self.dispatcher = Dispatcher(
@@ -159,7 +160,7 @@ class Group(Generic[IdentitiesT]):
 
     def find_no_leader_reason(self) -> str:
         """Return why this replica has no leader, or an empty text."""
-        return self.replica.apply_failure or self.replica.space.describe() or self._explain_no_leader()
+        return self.replica.explain_condition() or self._explain_no_leader()
 
     def _on_applied(self) -> None:
         self.lock_delays.update()

@@ -13,6 +13,7 @@ import msgspec
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
 from discovery.model import methods
+from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
@@ -146,7 +147,9 @@ class Server:
             tls, bind_address="" if is_any_address else options.bind_address, choose_cluster_id=self._choose_cluster_id
         )
         self._pool = RpcPool(self._dialer)
-        self._leader_link = LeaderForwarder(self._pool, datacenter=options.datacenter)
+        self._leader_link = LeaderForwarder(
+            self._pool, datacenter=options.datacenter, get_leader=lambda: self.replica.leader_address
+        )
 
         self._forwarder = DatacenterForwarder(self._dialer, rng, on_call=metrics.rpc_cross_dc.inc)
         wan_name = f"{options.node_name}.{options.datacenter}"
@@ -209,13 +212,6 @@ class Server:
             is_leader=lambda: self.replica.is_leader,
         ).require
 
-    def _are_tokens_outdated(self) -> bool:
-        """Return whether the store may have revoked tokens. If it cannot follow the log, `acl.down_policy` decides."""
-        replica = self.replica
-        if replica.apply_failure:
-            return self._options.access.denies_in_outage
-        return replica.is_unreplayed or (replica.is_frozen and self._options.access.denies_in_outage)
-
     # --- Components ---
 
     def _create_group(self, storage: Storage) -> Group[ServerIdentityResolver]:
@@ -259,10 +255,19 @@ class Server:
             log=DecisionLog(runtime.time),
             uses=TokenUseLog(runtime.time(), options.token_use_file if options.access.enabled else None, self._log),
             wait_for_state=replica.finish_replay,
-            is_state_outdated=self._are_tokens_outdated,
+            find_source=replica.find_token_source,
+            ask_leader=self._ask_leader_for_permissions,
             primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
             missing_copies=missing,
         )
+
+    async def _ask_leader_for_permissions(self, secret: str) -> Permissions:
+        """Raise `NoLeader` if there is none. The read is stale, so that a leader without a quorum still replies."""
+        replica = self.replica
+        if not (address := replica.leader_address):
+            raise NoLeader
+        request = PermissionsRequest(datacenter=self._options.datacenter, token=secret, allow_stale=True)
+        return await replica.wait_for_leader_reply(self._leader_link.call(address, methods.ACL_PERMISSIONS, request))
 
     def _create_known_servers(self) -> KnownServers:
         return KnownServers(
@@ -440,6 +445,8 @@ class Server:
             self.duties.add(context.access_duty.run)
         if context.acl_replicator is not None:
             self.duties.add(context.acl_replicator.run)
+        if context.primary is not None and not (context.access.enabled and context.access.replicate_tokens):
+            self.duties.add(context.primary.delete_token_copies)
 
     def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(

@@ -146,7 +146,11 @@ class SnapshotArchive:
         self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
 
     async def save(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        """Write an archive of the state to `sink`. With `stale`, any server may write its own state."""
+        """Write an archive of the state to `sink`. With `stale`, any server may write its own state.
+
+        One that is not current does so only without a leader, when its state may be all that is left.
+        """
+        stale = stale and (self._replica.condition.stale_reads == "own" or not self._replica.known_leader)
         if datacenter not in ("", self._datacenter):
             await self._forwarder.save_snapshot(sink, datacenter, token=token, stale=stale)
         elif not stale and not self._replica.is_leader:

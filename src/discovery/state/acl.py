@@ -24,6 +24,7 @@ from discovery.model.acl import (
     TokenRow,
 )
 from discovery.model.commands import AclBootstrap, AclDelete, AclSet
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NameTaken
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -221,7 +222,9 @@ class AccessControl:
         if reset_index != index and reset_index:
             raise InvalidRequest(f"Invalid bootstrap reset index (specified {reset_index}, reset index: {index})")
         if reset_index != index:
-            raise InvalidRequest(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
+            raise InvalidRequest(
+                f"ACL bootstrap no longer allowed (reset index: {index})", status=403, kind=ErrorKind.ALREADY_BOOTSTRAPPED
+            )
 
     @property
     def bootstrap_index(self) -> int:

@@ -99,4 +99,4 @@ class error_context:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, RequestFailed):
-            raise RequestFailed(f"{self._before}{error.text}{self._after}", status=error.status) from None
+            raise RequestFailed(f"{self._before}{error.text}{self._after}", status=error.status, kind=error.kind) from None

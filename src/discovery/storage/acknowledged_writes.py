@@ -3,6 +3,10 @@
 An interrupted write and a write that was damaged later look the same: SQLite drops both when it opens the log. This count
 distinguishes them. It is updated after every durable write, but without fsync. After a crash of the process it is exact. After a
 power failure it may be too low. This never causes a false alarm, but damage to the very last writes may go unnoticed.
+
+The count 0 is durable before the first write of the log, and later counts overwrite it in place. So no crash leaves a used log
+without a valid count. If the count is missing, it may have disappeared together with the write-ahead log, and the log counts as
+damaged. Releases 0.2.0 and 0.3.0 write the same file, but do not sync its first content.
 """
 
 from __future__ import annotations
@@ -13,6 +17,8 @@ import struct
 import zlib
 from pathlib import Path
 
+from .files import fsync_dir
+
 _RECORD = struct.Struct("<QI")
 
 
@@ -20,16 +26,22 @@ class AcknowledgedWrites:
     """Count of acknowledged writes for the log at `path`. The methods raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
-        self._file = os.open(path.with_name(path.name + ".mark"), os.O_RDWR | os.O_CREAT, 0o600)
+        self.path = path.with_name(path.name + ".mark")
+        self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
 
-    def read(self) -> int:
-        """Return the stored count, or 0 if it is missing or damaged."""
+    def read(self) -> int | None:
+        """Return the stored count, or None if it is missing or damaged."""
         return decode_count(os.pread(self._file, _RECORD.size, 0))
 
+    def reset(self) -> None:
+        """Store the count 0 durably. The log is then trusted as it is."""
+        os.pwrite(self._file, _encode_count(0), 0)
+        os.fsync(self._file)
+        fsync_dir(self.path.parent)
+
     def write(self, count: int) -> None:
-        packed = count.to_bytes(8, "little")
         try:
-            os.pwrite(self._file, packed + zlib.crc32(packed).to_bytes(4, "little"), 0)
+            os.pwrite(self._file, _encode_count(count), 0)
         except OSError as error:
             # The write itself is durable, and a count that is too low causes no false alarm.
             if error.errno != errno.ENOSPC:
@@ -39,9 +51,13 @@ class AcknowledgedWrites:
         os.close(self._file)
 
 
-def decode_count(data: bytes) -> int:
-    """Return the count in the content of the file, or 0 if that is damaged."""
+def _encode_count(count: int) -> bytes:
+    return _RECORD.pack(count, zlib.crc32(count.to_bytes(8, "little")))
+
+
+def decode_count(data: bytes) -> int | None:
+    """Return the count in the content of the file, or None if that is damaged."""
     if len(data) < _RECORD.size:
-        return 0
+        return None
     count, checksum = _RECORD.unpack_from(data)
-    return count if zlib.crc32(data[:8]) == checksum else 0
+    return count if zlib.crc32(data[:8]) == checksum else None

@@ -20,15 +20,14 @@ from discovery.raft.messages import Entry, EntryKind, HardState
 
 from .acknowledged_writes import decode_count
 from .errors import CorruptLog
-from .log import CHECKSUM_SUFFIX, OWNER, compute_entry_crc, compute_meta_crc, compute_state_crc
+from .log import CHECKSUM_SUFFIX, OWNER, PAGE_SIZE, compute_entry_crc, compute_meta_crc, compute_state_crc
 from .wal import FRAME_HEADER_SIZE, HEADER_SIZE
 
-_PAGE_SIZE: Final = 4096
 _ENTRIES_ROOT, _STATE_ROOT, _META_ROOT = 2, 3, 4
 """First pages of the tables, in the order of `log.SCHEMA`."""
 _TABLE_INTERIOR, _TABLE_LEAF = 5, 13
-_MAX_LOCAL: Final = _PAGE_SIZE - 35
-_MIN_LOCAL: Final = (_PAGE_SIZE - 12) * 32 // 255 - 23
+_MAX_LOCAL: Final = PAGE_SIZE - 35
+_MIN_LOCAL: Final = (PAGE_SIZE - 12) * 32 // 255 - 23
 """Limits of the part of a row that is stored in its leaf, in bytes."""
 _INTEGER_SIZES: Final = (0, 1, 2, 3, 4, 6, 8)
 """Bytes of an integer, by its serial type."""
@@ -59,7 +58,7 @@ class DamagedLog:
         self.path = path
         frames, has_all_numbers = _read_frames(_read_file(path.with_name(path.name + "-wal")))
         self._frames = dict(frames)
-        self._acknowledged = decode_count(_read_file(path.with_name(path.name + ".mark")))
+        self._acknowledged = decode_count(_read_file(path.with_name(path.name + ".mark"))) or 0
         self._positions: dict[int, _Position] = {}
         self._meta = self._read_meta()
         self._state = max(self._find_states(self._read_page(_STATE_ROOT)), default=_State())
@@ -202,7 +201,7 @@ class DamagedLog:
             if page[0] == _TABLE_INTERIOR:
                 waiting += [int.from_bytes(page[offset : offset + 4]) for offset in reversed([*_list_cells(page, 12), 8])]
             else:
-                yield number, page if page[0] == _TABLE_LEAF else bytes(_PAGE_SIZE)
+                yield number, page if page[0] == _TABLE_LEAF else bytes(PAGE_SIZE)
 
     def _read_page(self, number: int) -> bytes:
         """Return the newest version of a page. Zeros replace what is missing."""
@@ -212,16 +211,16 @@ class DamagedLog:
         page = b""
         if number:
             with suppress(FileNotFoundError), self.path.open("rb", buffering=0) as file:
-                if number * _PAGE_SIZE < file.seek(0, 2) + _PAGE_SIZE:
-                    file.seek((number - 1) * _PAGE_SIZE)
-                    page = file.read(_PAGE_SIZE)
-        return page.ljust(_PAGE_SIZE, b"\0")
+                if number * PAGE_SIZE < file.seek(0, 2) + PAGE_SIZE:
+                    file.seek((number - 1) * PAGE_SIZE)
+                    page = file.read(PAGE_SIZE)
+        return page.ljust(PAGE_SIZE, b"\0")
 
     def _parse_row(self, page: bytes, offset: int) -> tuple[int, list[Any]]:
         """Return the key and the values of a cell in the leaf of a table."""
         size, offset = _parse_varint(page, offset)
         key, offset = _parse_varint(page, offset)
-        local = size if size <= _MAX_LOCAL else _MIN_LOCAL + (size - _MIN_LOCAL) % (_PAGE_SIZE - 4)
+        local = size if size <= _MAX_LOCAL else _MIN_LOCAL + (size - _MIN_LOCAL) % (PAGE_SIZE - 4)
         local = local if local <= _MAX_LOCAL else _MIN_LOCAL
         record = bytearray(page[offset : offset + local])
         following, seen = int.from_bytes(page[offset + local : offset + local + 4]), {0}
@@ -248,7 +247,7 @@ def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
 
     Later frames with other salts are from earlier use. An earlier one has lost its header, and may have replaced any page.
     """
-    size = FRAME_HEADER_SIZE + _PAGE_SIZE
+    size = FRAME_HEADER_SIZE + PAGE_SIZE
     frames = [data[start : start + size] for start in range(HEADER_SIZE, len(data) - size + 1, size)]
     salts = (data[16:24], data[HEADER_SIZE + 8 : HEADER_SIZE + 16])
     while frames and not (frames[-1][8:16] in salts and any(frames[-1][4:8])):
@@ -259,7 +258,7 @@ def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
 
 def _list_cells(page: bytes, header_size: int, extra: int = 0) -> list[int]:
     """Return the offsets of the cells in a page."""
-    end = min(header_size + 2 * (int.from_bytes(page[3:5]) + extra), _PAGE_SIZE)
+    end = min(header_size + 2 * (int.from_bytes(page[3:5]) + extra), PAGE_SIZE)
     return [int.from_bytes(page[start : start + 2]) for start in range(header_size, end, 2)]
 
 

@@ -21,6 +21,10 @@ class CorruptLog(StorageError):
         self.index = index
 
 
+class MissingCount(CorruptLog):
+    """Used log without a valid count of its acknowledged writes. Its newest writes may be lost."""
+
+
 class UnsupportedFormat(StorageError):
     """Intact log or snapshot that this release cannot read."""
 
@@ -37,7 +41,8 @@ class DataDirectoryOwnerMismatch(StorageError):
     """Data directory of a different server. This server must not continue that server's votes and acknowledgements."""
 
     def __init__(self, directory: Path, owner: str, server_id: ServerId) -> None:
-        super().__init__(f"{directory} belongs to server {owner}, not to {server_id}; use a different data directory")
+        super().__init__(f"{directory} belongs to server {owner}, not to {server_id}")
+        self.owner = owner
 
 
 class StorageFailed(StorageError):

@@ -6,7 +6,8 @@ everything older and reports missing or changed data, so the log never becomes s
 * Writes are numbered. Each entry stores the number of its write, and a CRC over all its fields.
 * The state row stores which entries must exist after the last write that did more than append. Writes that only append do not
   update it, and so change one page instead of two.
-* The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`).
+* The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`). A used log without
+  that count is refused.
 * The write-ahead log must not have older rows than the database file.
 * SQLite checks its pages, and the tables must be exactly those of `SCHEMA`. Other damage would only make a later write fail.
 
@@ -39,7 +40,15 @@ from discovery.raft.restart import outline
 from .acknowledged_writes import AcknowledgedWrites
 from .checkpoints import THRESHOLD_BYTES, Checkpointer, checkpoint, truncate_wal
 from .disk import admit_write
-from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed, UnsupportedFormat
+from .errors import (
+    CorruptLog,
+    DataDirectoryLocked,
+    DataDirectoryOwnerMismatch,
+    DiskFull,
+    MissingCount,
+    StorageFailed,
+    UnsupportedFormat,
+)
 from .files import RELEASE_BYTES, create_private_file, fsync_dir, make_directory
 from .wal import check_wal
 
@@ -56,6 +65,7 @@ LARGE_WRITE_BYTES = 64 << 10
 """Size of a write beside which a further statement costs nothing."""
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
+PAGE_SIZE = 4096
 OWNER = "server-id"
 _FORMAT = "format"
 CHECKSUM_SUFFIX = "-crc"
@@ -217,6 +227,16 @@ class LogStore:
             database.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", rows)
             self._last_index = first - 1 + len(entries)
             self._hard_state = hard_state or self._hard_state
+        if any(entry.kind is EntryKind.CONFIGURATION and entry.index > 1 for entry in entries):
+            self.copy_wal_to_database()
+
+    def copy_wal_to_database(self) -> None:
+        """Make the database file complete, unless the disk is full. Raise `StorageFailed`.
+
+        That file alone must not show a single server once there are others (`replacement.trust_without_count`).
+        """
+        with self._checkpointing():
+            truncate_wal(self._database)
 
     def compact_step(self, up_to: int) -> None:
         """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`.
@@ -299,15 +319,21 @@ class LogStore:
         A checkpoint would cut off all at once, which delays each fsync on the file system by about 0.2 s for each gigabyte.
         Only a checkpoint or a read that began before `shrink` could still use these pages.
         """
+        with self._checkpointing():
+            size = self.path.stat().st_size - RELEASE_BYTES
+            if size > self._measure_pages("page_count"):
+                os.truncate(self.path, size)
+                return
+            self.is_shrinking = False
+            truncate_wal(self._database)
+
+    @contextmanager
+    def _checkpointing(self) -> Iterator[None]:
+        """Exclude reads and other checkpoints. Give up if the disk is full, and raise `StorageFailed` for other errors."""
         self._checkpointer.wait()
         try:
             with self._reader_lock:
-                size = self.path.stat().st_size - RELEASE_BYTES
-                if size > self._measure_pages("page_count"):
-                    os.truncate(self.path, size)
-                    return
-                self.is_shrinking = False
-                truncate_wal(self._database)
+                yield
         except (sqlite3.Error, OSError) as error:
             self.is_shrinking = False
             if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS:
@@ -355,7 +381,9 @@ class LogStore:
             raise _to_storage_error(self.path, error) from error
         finally:
             target.close()
-        fsync_dir(directory)
+        with closing(AcknowledgedWrites(directory / self.path.name)) as count:
+            count.reset()
+            count.write(self._writes)
 
     def close(self) -> None:
         """Close the files and release the lock. May be called twice."""
@@ -408,12 +436,15 @@ class LogStore:
             self._database.execute(f"PRAGMA {setting}")
 
     def _check_acknowledged_writes(self) -> None:
-        """Raise `CorruptLog` if acknowledged writes are missing.
+        """Raise `CorruptLog` if acknowledged writes are missing, or may be. Create the count of a log without writes.
 
         Open the database read-only: opening it for writing would delete the damaged write-ahead log.
         """
         acknowledged = self._acknowledged_writes.read()
-        if not acknowledged:
+        if acknowledged == 0:
+            return
+        if acknowledged is None and _is_unused(self.path):
+            self._acknowledged_writes.reset()
             return
         if not self.path.exists():
             raise CorruptLog(self.path, None, f"the file is missing, but {acknowledged} writes were acknowledged")
@@ -422,12 +453,15 @@ class LogStore:
             state = database.execute("SELECT writes, last_index FROM state").fetchone() or (0, 0)
             newest = database.execute("SELECT write, idx FROM entries ORDER BY idx DESC LIMIT 1").fetchone() or (0, 0)
         writes, last = max(row for row in ((0, 0), state, newest) if all(isinstance(value, int) for value in row))
-        if writes < acknowledged:
+        if acknowledged is not None and writes < acknowledged:
             lost = f"{acknowledged - writes} of {acknowledged} acknowledged writes are lost"
             raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was damaged, truncated or removed")
         for (found, _), copied in zip((state, newest), _read_copied_writes(uri), strict=False):
             if isinstance(found, int) and 0 < found < copied:
                 raise CorruptLog(self.path, None, f"the write-ahead log was truncated: its rest hides write {copied}")
+        if acknowledged is None:
+            reason = f"{self._acknowledged_writes.path.name} is missing or invalid, so writes after index {last} may be lost"
+            raise MissingCount(self.path, None, reason)
 
     def _read_state(self) -> None:
         found = self.get_meta(_FORMAT) or b""
@@ -551,6 +585,17 @@ def _check_header(path: Path) -> None:
         raise CorruptLog(path, None, "the file is missing or empty, but its write-ahead log is not")
     if header.startswith(b"SQLite") and header[18:] not in (b"\1", b"\2"):
         raise CorruptLog(path, None, "the header is invalid")
+
+
+def _is_unused(path: Path) -> bool:
+    """Return whether the database shows no write since its creation, which a crash may have interrupted."""
+    # A crash before the first table can leave a rollback journal, with which SQLite refuses a read-only connection.
+    if sum(file.stat().st_size for file in (path, path.with_name(path.name + "-wal")) if file.exists()) <= PAGE_SIZE:
+        return True
+    with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
+        if not database.execute("SELECT 1 FROM sqlite_master").fetchone():
+            return True
+        return database.execute("SELECT writes FROM state UNION ALL SELECT 1 FROM entries LIMIT 2").fetchall() == [(0,)]
 
 
 def _read_copied_writes(uri: str) -> Iterator[int]:

@@ -20,6 +20,7 @@ from typing import Final
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import UNKNOWN_VOTE, HardState
 
+from .acknowledged_writes import AcknowledgedWrites
 from .damaged_log import DamagedLog
 from .errors import DataDirectoryOwnerMismatch
 from .files import LOG_FILE, SNAPSHOTS, fsync_dir, make_directory
@@ -31,6 +32,7 @@ DAMAGED: Final = "damaged"
 """Reason for files that have failed a check. `operator recover` reads those, and no others."""
 REPLACEMENT: Final = "replacement"
 _NEW: Final = "new"
+_EMPTY_LOG_BYTES: Final = 256 << 10
 _FILES: Final = (LOG_FILE, f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", f"{LOG_FILE}-journal", f"{LOG_FILE}.mark", SNAPSHOTS)
 
 
@@ -60,6 +62,30 @@ def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
     if (log := salvage_without_loss(remains)) is None:
         return None
     return _keep_files(directory, DAMAGED, lambda new: log.write(new, server_id, remains.log.hard_state))
+
+
+def trust_without_count(directory: Path, server_id: ServerId, *, can_rebuild: bool) -> bool:
+    """Give a log a new count of acknowledged writes if that cannot harm another server. Return whether it has one now.
+
+    This holds in two cases:
+
+    * The server is the only one of its cluster, and no snapshot shows a loss. No leader could rebuild it.
+    * The log has no term, and `can_rebuild`. The server then starts like one without a log, and may still found a cluster.
+    """
+    with _locked(directory):
+        remains = Remains(directory)
+        is_alone = remains.configuration.ids() == {server_id} and remains.order[1] <= remains.log.last_index
+        if not (is_alone if remains.log.hard_state.term else can_rebuild):
+            return False
+        with closing(AcknowledgedWrites(directory / LOG_FILE)) as count:
+            count.reset()
+    return True
+
+
+def estimate_repair_bytes(directory: Path) -> int:
+    """Return the free space that is enough for a repair: a snapshot, and the entries in a database and its write-ahead log."""
+    snapshot = max((path.stat().st_size for path in directory.glob(f"{SNAPSHOTS}/*")), default=0)
+    return snapshot + 2 * sum(path.stat().st_size for path in directory.glob(f"{LOG_FILE}*")) + _EMPTY_LOG_BYTES
 
 
 def _keep_files(directory: Path, reason: str, create: Callable[[Path], None]) -> Path:

@@ -16,6 +16,7 @@ from typing import BinaryIO, Final, NoReturn
 
 import msgspec
 
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.feature import START_BYTES
 
@@ -139,15 +140,20 @@ def verify(file: BinaryIO) -> ArchiveMeta:
             small_members[name] += chunk
     missing = [name for name in _MEMBERS if name not in found]
     if missing:
-        raise InvalidRequest(f"failed to read snapshot file: failed checking integrity of snapshot: {missing[0]} is missing")
+        raise InvalidRequest(
+            f"failed to read snapshot file: failed checking integrity of snapshot: {missing[0]} is missing",
+            kind=ErrorKind.INVALID_ARCHIVE,
+        )
     expected = _parse_checksums(bytes(small_members[_CHECKSUMS]))
     for name in (_META, _STATE):
         if expected.get(name) != digests[name].hexdigest():
-            raise InvalidRequest(f'failed checking integrity of snapshot: hash check failed for "{name}"')
+            raise InvalidRequest(
+                f'failed checking integrity of snapshot: hash check failed for "{name}"', kind=ErrorKind.INVALID_ARCHIVE
+            )
     try:
         meta = msgspec.json.decode(small_members[_META], type=ArchiveMeta)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidRequest(f"failed to decode snapshot metadata: {error}") from None
+        raise InvalidRequest(f"failed to decode snapshot metadata: {error}", kind=ErrorKind.INVALID_ARCHIVE) from None
     if meta.version > VERSION:
         raise NewerFormat(f"the snapshot archive has version {meta.version}, expected {VERSION}; {NEWER_FORMAT_ADVICE}")
     return meta
@@ -317,4 +323,4 @@ class _GzipReader:
 
 
 def _refuse(reason: str) -> NoReturn:
-    raise InvalidRequest(f"failed to read snapshot file: {reason}")
+    raise InvalidRequest(f"failed to read snapshot file: {reason}", kind=ErrorKind.INVALID_ARCHIVE)

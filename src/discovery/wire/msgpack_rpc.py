@@ -51,13 +51,15 @@ class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
 class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded.
 
-    `status` is the HTTP status of an error (`is_client_status`). Consul neither sends nor reads it.
+    `status` is the HTTP status of an error (`is_client_status`), and `kind` the name of its `ErrorKind`. Consul neither sends
+    nor reads them. Release 0.3.0 has only the status.
     """
 
     error: str = msgspec.field(name="Error")
     seq: int = msgspec.field(name="Seq")
     service_method: str = msgspec.field(name="ServiceMethod")
     status: int = msgspec.field(name="Status", default=0)
+    kind: str = msgspec.field(name="Kind", default="")
 
 
 class Message(NamedTuple):
@@ -99,9 +101,9 @@ def encode_reply(seq: int, service_method: str, *body: bytes) -> bytes:
     return b"".join((_REPLY_PREFIX, _encode_unsigned(seq), _encode_method(service_method), *body))
 
 
-def encode_error_reply(seq: int, service_method: str, text: str, status: int = 0) -> bytes:
+def encode_error_reply(seq: int, service_method: str, text: str, status: int = 0, kind: str = "") -> bytes:
     """Encode the reply to a failed call. Go's clients expect an empty body after the header."""
-    return go_msgpack.encode(ReplyHeader(text, seq, service_method, status)) + EMPTY_BODY
+    return go_msgpack.encode(ReplyHeader(text, seq, service_method, status, kind)) + EMPTY_BODY
 
 
 def read_request_header(data: bytes) -> RequestHeader:

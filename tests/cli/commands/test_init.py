@@ -188,6 +188,7 @@ def test_promotion_applies_to_all_later_runs(capsys: pytest.CaptureFixture[str])
     assert "would remain primary too" in capsys.readouterr().err
     shutil.rmtree("a")
     assert [INIT(each) for each in (["-promote", "-dc=dc2", "b"], promote, promote)] == [1, 0, 0]
+    assert "repeat the revocations and denials" in capsys.readouterr().err
     assert [INIT(each) for each in (["-overwrite", "-dc=dc3", "c"], ["d"], ["-dc=dc1", "d"])] == [0, 1, 0]
     loaded = [load_fragments(paths=[Path(host)]).options for host in "bcd"]
     assert [(one.primary_datacenter, bool(one.retry_join_wan)) for one in loaded] == [("dc2", True)] * 3

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
-from discovery.model.records import NO_INCOMING_CONNECTIONS
+from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority

@@ -235,3 +235,23 @@ def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) 
             missing = {step for step in times for number in range(100) if (step, f"c{number}") not in counts}
             # The time of a row may be up to two seconds after the change.
             assert all(any(start <= times[step] <= end + 2 * SECOND for start, end in gaps) for step in missing), agent.name
+
+
+def test_rollback_refuses_a_value_with_a_flipped_bit(tmp_path: Path) -> None:
+    def roll_back(*flags: str) -> Result:
+        return run_in_process("kv", "rollback", "-yes", *flags, "config/db", address=f"{agent.address}:{HTTP_PORT}", variables={})
+
+    with run_agent(tmp_path, "server", *SERVER, HISTORY) as agent:
+        for count, value in enumerate((b"pool-size=1000", b"pool-size=5"), 1):
+            assert agent.put("config/db", value)
+            wait_for(agent, "count(*) FROM kv", [(count,)])
+        ((index,),) = select(agent, "min(state_index) FROM kv")
+        agent.signal(signal.SIGTERM)
+        agent.wait()
+        for file in agent.data_dir.glob("history.db*"):
+            file.write_bytes(file.read_bytes().replace(b"pool-size=1000", b"pool-size=9000"))
+        agent.start().ready()
+        for result in (roll_back(), roll_back(f"-index={index}")):
+            assert "a version of the key 'config/db' is damaged" in result.err
+            assert "9000" not in result.out
+        assert agent.get("config/db") == b"pool-size=5"

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from discovery.features.ranges.process import group_client
-from discovery.features.ranges.process.calls import PROBE, bind_method, decode_error, encode_error
+from discovery.features.ranges.process.calls import PROBE, bind_method, decode_error, encode_error, wrap_error
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.model import methods
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address, join_child_address, join_host_port
 from discovery.model.methods import Method
@@ -43,7 +44,7 @@ class Process:
         if method == bind_method(PROBE, RANGE):
             return self.is_leader
         if not self.is_leader:
-            raise RequestFailed(encode_error(NoLeader()))
+            raise wrap_error(NoLeader())
         self.executed.append(request)
         await self.before_reply()
         return True if method.write else IndexedDirEntries(index=1)
@@ -149,9 +150,16 @@ async def test_one_search_ends_a_read_while_all_replicas_are_suspended(rig: Rig,
         Moved("key has moved"),
         InvalidRequest("too large", status=413),
         RequestFailed('key "No cluster leader" is locked'),
+        RequestFailed("No cluster leader"),
+        RequestFailed("refused", status=403, kind=ErrorKind.TOKEN_UNKNOWN),
         RequestFailed("NoLeader 500 text of a client", status=403),
     ],
 )
 def test_errors_keep_their_kind_whatever_their_text(error: DiscoveryError) -> None:
-    decoded = decode_error(encode_error(error))
+    decoded = decode_error(encode_error(error), error.kind)
+    assert decoded.kind is error.kind
     assert (type(decoded), decoded.status, str(decoded)) == (type(error), error.status, str(error))
+
+
+def test_refusal_by_range_of_previous_release_is_recognized() -> None:
+    assert decode_error("RequestFailed 403 ACL not found", "").kind is ErrorKind.TOKEN_UNKNOWN

@@ -17,7 +17,8 @@ from discovery.model.errors import Moved, RequestFailed, is_moved
 from discovery.model.records import Session
 from discovery.state.graveyard import LARGE_TREE
 from discovery.state.store import StateStore
-from discovery.transport.rpc.forwarder import parse_error
+from discovery.transport.rpc.client import RpcError
+from discovery.transport.rpc.forwarder import convert_error
 from tests.schema import SCHEMA
 from tests.state.store_helpers import StoreHarness, kv_op, uuid
 
@@ -159,7 +160,7 @@ def test_part_of_a_tree_needs_the_expected_ownership(groups: tuple[Group, Group]
 @pytest.mark.parametrize("key", ["No cluster leader", "rate limit exceeded", "ACL not found"])
 def test_moved_is_recognized_after_rpc_for_any_key(key: str) -> None:
     error = Group(lambda: create_range_store(SCHEMA)).apply(c.KV("set", key))
-    assert is_moved(parse_error(error.text, error.status))
+    assert is_moved(convert_error(RpcError(error.text, error.status)))
 
 
 def test_main_group_makes_no_checks_after_its_keys_have_returned(groups: tuple[Group, Group]) -> None:

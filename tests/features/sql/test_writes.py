@@ -142,6 +142,41 @@ def test_parameters_of_writes_get_the_types_of_their_columns(session: Session, k
     assert [tuple(run(session, insert, key, b"ab", 2**64 - 1, "abc", 10).rows[0]) for _ in range(2)] == [(12,), (13,)]
 
 
+EXACT_NUMBERS = ("0.1234567890123456789", "-123456789012345678.5", "1234567890123456789e-5", "1e-400", "123456789012345678901234")
+EXTRACTIONS = (
+    "value::jsonb->'db'",
+    "value::json->'db'",
+    "value::jsonb#>'{db}'",
+    "value::jsonb->'list'->0",
+    "value::json->'list'->>-1",
+    "value::jsonb->'db' || '{}'",
+    "(SELECT part FROM jsonb_array_elements(value::jsonb->'list') part)",
+    "(SELECT e.value FROM json_each(kv.value::json) e WHERE e.key = 'db')",
+    "jsonb_set(value::jsonb->'db', '{n}', value::jsonb->'db'->'n')",
+)
+
+
+@pytest.mark.parametrize("extraction", EXTRACTIONS)
+def test_extracted_numbers_are_stored_with_all_digits(session: Session, sql_agent: SqlAgent, key: str, extraction: str) -> None:
+    part = f'{{"1": "\\" 2, -3\\\\", "n": [{", ".join(EXACT_NUMBERS)}, 7, true], "z": "é 4"}}'
+    run(session, "INSERT INTO kv VALUES ($1, $2)", key, f'{{"db": {part}, "list": [{part}]}}')
+    run(session, f"UPDATE kv SET value = ({extraction})::text WHERE key = $1", key)
+    assert sql_agent.get(key) == part.encode()
+
+
+@pytest.mark.parametrize("number", EXACT_NUMBERS)
+def test_single_extracted_number_keeps_its_digits(session: Session, sql_agent: SqlAgent, key: str, number: str) -> None:
+    run(session, "INSERT INTO kv VALUES ($1, $2)", key, f'{{"n": {number}}}')
+    run(session, "UPDATE kv SET value = value::jsonb->>'n' WHERE key = $1", key)
+    assert sql_agent.get(key) == number.encode()
+
+
+@pytest.mark.parametrize("text", [r"\u0000#12", r"\u0000\u002312"])
+def test_string_like_a_marked_number_is_not_stored_as_one(session: Session, key: str, text: str) -> None:
+    run(session, "INSERT INTO kv VALUES ($1, $2)", key, f'{{"n": "{text}"}}')
+    assert find_state(session, f"UPDATE kv SET value = (value::json->'n')::text WHERE key = '{key}'") == "0A000"
+
+
 def test_binary_data_survives_an_update_of_value(session: Session, sql_agent: SqlAgent, key: str) -> None:
     for data in (b"\xff\x00", b"a\x00b"):
         run(session, "INSERT INTO kv (key, data) VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET data = excluded.data", key, data)

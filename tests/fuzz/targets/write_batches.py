@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.model import records as m
 from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed, get_kind
 from discovery.model.methods import Method
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchReply, BatchRequest, BatchServer
@@ -54,7 +54,7 @@ class _Pool:
             go_msgpack.check_untyped([request])
             return go_msgpack.decode(go_msgpack.encode(await self._server.dispatch(method, request)), method.reply_type)
         except (go_msgpack.DecodeError, InvalidRequest, RequestFailed) as error:
-            raise RpcError(str(error)) from None
+            raise RpcError(str(error), sent_kind=get_kind(error)) from None
 
     async def _execute(self, method: Method[Any, Any], request: object) -> object:
         """Return a reply or raise an error, both of which depend on the request."""
@@ -109,7 +109,7 @@ def _examples() -> dict[str, bytes]:
     for write in writes:
         number, method = next(each for each in enumerate(_METHODS) if each[1].request_type is type(write))
         start, body = bytes((number,)), go_msgpack.encode(write)
-        reply = BatchReply([go_msgpack.encode(method.reply_type()), b""], ["", "refused"], [0, 400])
+        reply = BatchReply([go_msgpack.encode(method.reply_type()), b""], ["", "refused"], [0, 400], ["other", "other"])
         examples[f"writes {method}"] = start + SEPARATOR.join((body, b"\x80", b"\xc0"))
         examples[f"batch {method}"] = start + go_msgpack.encode(BatchRequest(method, [body, b"\x80"]))
         examples[f"reply {method}"] = start + go_msgpack.encode(reply)

@@ -104,6 +104,22 @@ async def test_malformed_request_is_refused_and_closes_connection(api: ApiHarnes
     assert await client.is_closed()
 
 
+@pytest.mark.parametrize(("query", "size"), [("", 1), ("?flags=1", 1), ("", 200_000)], ids=["fast", "handler", "aiohttp"])
+async def test_host_may_have_only_the_characters_that_go_accepts(api: ApiHarness, query: str, size: int) -> None:
+    async def put(host: bytes) -> int:
+        client = await api.connect()
+        client.send(b"PUT /v1/kv/a%b HTTP/1.1\r\nHost: %b\r\nContent-Length: %d\r\n\r\n" % (query.encode(), host, size))
+        client.send(b"x" * size)
+        return (await client.receive()).status
+
+    valid = (b"", b"Agent_1.test:8500", b"[fe80::1%25eth0]:8500", b"%2Frun%2Fagent.sock", b"!$&'()*+,;=~-")
+    for host in valid:
+        assert await put(host) == 200, host
+    for character in (*(bytes([byte]) for byte in b'\x85\xa0\xff \t"#/<>?@\\^`{|}'), "\u2028".encode(), "ä".encode()):
+        assert await put(b"a%bb" % character) == 400, character
+    assert len(keys_written(api)) == len(valid)
+
+
 @pytest.mark.parametrize(
     "data",
     [

@@ -22,7 +22,7 @@ from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.delegate import ArchiveSink
 from discovery.model.duration import Duration
-from discovery.model.errors import NotFound, RequestFailed
+from discovery.model.errors import NotFound, RemoteError, RequestFailed
 from discovery.model.records import (
     AutopilotConfig,
     CheckServiceNode,
@@ -442,9 +442,10 @@ async def test_intention_with_unknown_field_is_rejected(api: ApiHarness) -> None
 
 
 async def test_invalid_intention_id_returns_400(api: ApiHarness) -> None:
-    api.delegate.replies[INTENTION_GET] = RequestFailed("failed intention lookup: index error: UUID must be 36 characters")
+    api.delegate.replies[INTENTION_GET] = RemoteError("failed intention lookup: index error: UUID must be 36 characters")
     response = await api.get("/v1/connect/intentions/x")
-    assert (response.status, response.text[:16]) == (400, "failed intention")
+    assert response.status == 400
+    assert "failed intention lookup" in response.text
 
 
 @pytest.mark.parametrize(

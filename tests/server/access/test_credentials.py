@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identities import GLOBAL_MANAGEMENT
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnchecked, TokenUnknown
 from discovery.acl.permissions import KEY, Access
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.model import acl as a
@@ -221,7 +221,7 @@ class Secondary:
 
 DENY = {"down_policy": "deny"}
 COPIES = {"replicate_tokens": True}
-DENIED, UNKNOWN = PermissionDenied.__name__, TokenUnknown.__name__
+DENIED, UNCHECKED, UNKNOWN = PermissionDenied.__name__, TokenUnchecked.__name__, TokenUnknown.__name__
 DELETION = c.AclDelete(tokens=[TOKEN.accessor])
 
 
@@ -257,7 +257,7 @@ async def test_change_in_the_primary_applies_when_the_cache_expires(
 
 @pytest.mark.parametrize(
     ("options", "expected"),
-    [({}, ["ab", "", "NoLeader"]), (COPIES, ["ab", "", "a"]), (DENY, [DENIED] * 3), (DENY | COPIES, [DENIED] * 3)],
+    [({}, ["ab", "", "NoLeader"]), (COPIES, ["ab", "", "a"]), (DENY, [UNCHECKED] * 3), (DENY | COPIES, [UNCHECKED] * 3)],
 )
 async def test_down_policy_decides_in_an_outage(options: Any, expected: list[str]) -> None:
     secondary = Secondary(**options)
@@ -302,7 +302,7 @@ async def test_stored_token_is_used_at_once_only_while_it_is_confirmed(options: 
 async def test_outdated_state_confirms_no_token(report_only: bool) -> None:
     options = AccessOptions(enabled=True, report_only=report_only)
     resolver = ServerIdentityResolver(
-        create_store(), options, datacenter="", log=DecisionLog(float), is_state_outdated=lambda: True
+        create_store(), options, datacenter="", log=DecisionLog(float), find_source=lambda: "refused"
     )
     with nullcontext() if report_only else pytest.raises(PermissionDenied):
         await resolver.resolve(TOKEN.secret)

@@ -20,7 +20,7 @@ def test_each_released_lock_is_delayed_for_at_most_a_minute(
     delay: int, is_replaying: bool, seconds: int, is_listed_first: bool
 ) -> None:
     harness = StoreHarness()
-    delays = LockDelays(Mock(replaying=is_replaying), harness.store)
+    delays = LockDelays(Mock(applied_index=5 if is_replaying else 6, recovered_index=5), harness.store)
     harness.register()
     session = harness.create_session(lock_delay=delay)
     for key in "ab":

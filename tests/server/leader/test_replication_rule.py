@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
@@ -341,10 +341,16 @@ def describe_mesh(store: StateStore) -> list[object]:
 
 
 def copy_mesh(primary: StateStore, log: Log) -> None:
-    """Run one round of the replication, and raise its error."""
+    """Run one round of the replication on a new leader, and raise its error."""
+    create_mesh_copier(log)(primary)
+
+
+def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[[StateStore], None]:
+    """Return a function that runs one round on the same leader, and raises its error."""
+    primaries: list[StateStore] = []
 
     async def read(*_arguments: object) -> object:
-        return primary.feature(MeshState).read_configuration().value
+        return primaries[-1].feature(MeshState).read_configuration().value
 
     def add_replication(_kind: str, read_remote: Any, store: Any, _warning: str) -> object:
         async def run_once() -> None:
@@ -352,9 +358,15 @@ def copy_mesh(primary: StateStore, log: Log) -> None:
 
         return SimpleNamespace(run=run_once)
 
-    server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2"))
+    def copy(primary: StateStore) -> None:
+        primaries.append(primary)
+        asyncio.run(replicator.run())
+
+    access = AccessOptions(default_intention_policy="allow" if allows_by_default else "deny")
+    server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
     link = SimpleNamespace(name="dc1", read=read, add_replication=add_replication)
-    asyncio.run(EntryReplicator(cast(Any, server), cast(Any, link)).run())
+    replicator = EntryReplicator(cast(Any, server), cast(Any, link))
+    return copy
 
 
 def validate_chains(store: StateStore) -> None:

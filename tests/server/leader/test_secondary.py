@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALIDATE
-from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
+from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RemoteError, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
 from discovery.tasks.runtime import Runtime, use_runtime
@@ -95,7 +95,7 @@ async def test_secondary_that_becomes_primary_can_create_a_root(link: Link, tmp_
 async def test_write_stays_local_only_if_the_primary_is_too_old(link: Link) -> None:
     with pytest.raises(RequestFailed, match="has not started: No path"):
         await write(link.secondary, "service-defaults")
-    link.error = RequestFailed("rpc: can't find method Internal.MeshConfiguration")
+    link.error = RemoteError("rpc: can't find method Internal.MeshConfiguration")
     await write(link.secondary, "service-defaults")
     assert read(link.secondary, "service-defaults")
 

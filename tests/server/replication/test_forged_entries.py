@@ -14,6 +14,7 @@ from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.records import DirEntry
 from discovery.raft.messages import Configuration, Entry, EntryKind, Server, SnapshotMeta, encode
+from discovery.server.replication.condition import Condition
 from discovery.state.store import StateStore
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
@@ -42,7 +43,7 @@ async def test_server_with_entry_that_cannot_be_applied_starts_and_returns_stale
         index = store_poison(only)
         for _ in range(2):
             await only.start()
-            await wait_until(lambda: only.server.replica.apply_failure, "the failure")
+            await wait_until(lambda: only.server.replica.condition is Condition.CANNOT_APPLY, "the failure")
             assert await only.get("a", allow_stale=True) == b"1"
             with pytest.raises(NoLeader) as caught:
                 await only.put("b")
@@ -69,10 +70,11 @@ async def test_follower_that_cannot_apply_an_entry_never_leads(tmp_path: Path, m
         await leader.put("before", b"1")
         await cluster.wait_for_replication()
         await leader.put("poison", b"2")
-        await wait_until(lambda: broken.server.replica.apply_failure, "the failure")
+        await wait_until(lambda: broken.server.replica.condition is Condition.CANNOT_APPLY, "the failure")
         await leader.put("after", b"3")
         assert await broken.get("before", allow_stale=True) == b"1"
-        assert await broken.get("after", allow_stale=True) is None
+        assert await broken.get("after", allow_stale=True) == b"3"
+        assert store.kv.get("after").value is None
         assert await broken.get("after") == b"3"
         await leader.stop()
         assert await cluster.leader() is healthy
@@ -183,4 +185,4 @@ async def test_forged_messages_of_a_member_end_no_server(tmp_path: Path) -> None
         for node in cluster.nodes:
             assert not node.failures
             await node.restart()
-            assert not node.server.replica.apply_failure
+            assert node.server.replica.condition is not Condition.CANNOT_APPLY

@@ -10,6 +10,7 @@ import pytest
 from discovery.model import commands as c
 from discovery.raft.options import RECENT_BYTES
 from discovery.server.replication import log_retention
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.log_retention import AppliedEntries, LastSnapshot, StateSize, compute_trailing_limit
 from discovery.server.replication.log_writer import LogWriter
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -98,7 +99,7 @@ async def test_server_stops_if_an_old_entry_is_damaged(tmp_path: Path, monkeypat
         await only.restart()
         await wait_until(lambda: only.failures, "the failure")
         assert isinstance(only.failures.pop(), CorruptLog)
-        assert only.server.replica.stopped
+        assert only.server.replica.condition is Condition.STOPPED
 
 
 async def test_snapshot_waits_for_a_log_as_large_as_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,12 +112,12 @@ async def test_snapshot_waits_for_a_log_as_large_as_the_state(tmp_path: Path, mo
         await snapshots.take()
         only.server.set_snapshot_policy(SnapshotPolicy(threshold=2, interval=0.01))
         await overwrite(only, 6 * VALUE_BYTES)
-        assert not snapshots._is_due(0, checks_threshold=True)
+        assert not log_retention.decide_snapshot(snapshots._describe_situation(0, checks_threshold=True)).is_due
         await overwrite(only, 3 * VALUE_BYTES)
         await wait_until(lambda: len(snapshot_files(only)) == 2, "the second snapshot")
         only.server.set_snapshot_policy(SnapshotPolicy(threshold=1, interval=0.01))
         await only.put("small", b"1")
-        await wait_until(lambda: only.server.replica.measure_log()[0] == 0, "a snapshot of every change, as in a migration")
+        await wait_until(lambda: only.server.replica.compaction.measure_log()[0] == 0, "a snapshot of each change (migration)")
 
 
 async def test_snapshot_that_does_not_fit_leaves_space_for_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

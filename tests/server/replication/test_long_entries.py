@@ -11,6 +11,7 @@ from discovery.model import requests as r
 from discovery.model.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService
 from discovery.server.replication import replica
+from discovery.server.replication.condition import Condition
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 
 INSTANCES = 200
@@ -112,13 +113,13 @@ async def test_stale_read_during_a_replay_survives_the_loss_of_the_leader(tmp_pa
         async def fail_after_the_replay(*_call: object) -> None:
             has_forwarded.set()
             await follower.server.replica.wait_until_applied(index)
-            await wait_until(lambda: not follower.server.replica.is_recovering, "the end of the replay")
+            await wait_until(lambda: follower.server.replica.condition is not Condition.CATCHING_UP, "the end of the replay")
             raise NoLeader
 
         with mock.patch.object(replica.Replica, "_apply"):
             await follower.restart()
             follower.server.dispatcher._leader_link = mock.Mock(call=fail_after_the_replay)
-            await wait_until(lambda: follower.server.replica.is_recovering, "contact with the leader")
+            await wait_until(lambda: follower.server.replica.condition is Condition.CATCHING_UP, "contact with the leader")
             read = asyncio.create_task(follower.get("a", allow_stale=True))
             await wait_until(has_forwarded.is_set, "the forwarded read")
         assert await read == b"old"

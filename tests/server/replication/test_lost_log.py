@@ -10,6 +10,7 @@ import pytest
 from discovery.model.errors import NoLeader
 from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.server.replication.bootstrap import Bootstrap
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.recovery import apply_plan, plan_recovery, read_survivor
 from discovery.server.replication.snapshots import SnapshotPolicy
 from tests.server.rig import ALIVE, Cluster, Node, start_cluster, wait_until
@@ -54,7 +55,7 @@ async def test_leader_sends_a_lost_log_again_and_the_server_votes(tmp_path: Path
         replica = victim.server.replica
         await wait_until(lambda: replica.known_leader, "contact with the leader")
         assert await victim.get("k19", allow_stale=True) == b"v"
-        await wait_until(lambda: replica.applied_index > 20 and not replica.is_recovering, "the log")
+        await wait_until(lambda: replica.applied_index > 20 and replica.condition is not Condition.CATCHING_UP, "the log")
         assert leader.server.replica.term == term
         await leader.stop()
         await victim.put("after")

@@ -19,7 +19,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.model.requests import KeyRequest
 from discovery.raft.messages import InstallSnapshot
-from discovery.server.replication import log_retention, replica, snapshots
+from discovery.server.replication import compaction, log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import LONG_LIST, StateLost
@@ -61,7 +61,7 @@ async def test_snapshot_compacts_the_log(tmp_path: Path) -> None:
         await fill(only, 300)
         await wait_until(lambda: log_length(only) < 70, "the log to be compacted")
         assert 1 <= len(snapshot_files(only)) <= 2
-        await wait_until(lambda: not only.server.replica._compaction_end, "the stored log to be compacted")
+        await wait_until(lambda: not only.server.replica.compaction._end, "the stored log to be compacted")
         await only.restart()
         await cluster.leader()
         await check(only, 300)
@@ -407,14 +407,14 @@ async def test_restored_sessions_get_new_timers(tmp_path: Path) -> None:
 
 async def test_log_with_large_commands_is_compacted_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_retention, "LARGE_LOG", 3_000_000)
-    monkeypatch.setattr(replica, "compute_trailing_limit", lambda *_sizes: 1_000_000)
+    monkeypatch.setattr(compaction, "compute_trailing_limit", lambda *_sizes: 1_000_000)
     rare = SnapshotPolicy(threshold=1 << 40, interval=3600, trailing=10_000)
     async with start_cluster(tmp_path, 1, snapshots=rare) as cluster:
         (only,) = cluster.nodes
         for number in range(8):
             await only.put(f"large/{number}", b"x" * 500_000)
         await wait_until(lambda: snapshot_files(only) and log_length(only) <= 5, "the log to be compacted")
-        assert only.server.replica._applied.measure_after(0)[1] < 3_000_000
+        assert only.server.replica.compaction._applied.measure_after(0)[1] < 3_000_000
 
 
 async def test_interrupted_snapshot_transfer_is_resumed(

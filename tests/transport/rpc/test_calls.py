@@ -142,7 +142,7 @@ async def test_unknown_method_returns_error_and_closes_stream(method: str, text:
     async with start_rpc_server(Store()) as address, RawConnection.open(address, SINGLE_STREAM) as connection:
         connection.write(msgpack_rpc.encode_request(9, method, b"\x80"))
         header, body = await connection.receive_reply()
-        assert header == msgpack_rpc.ReplyHeader(text, 9, method)
+        assert header == msgpack_rpc.ReplyHeader(text, 9, method, kind="unknown_method")
         assert body == b"\x80"
         assert await connection.read_until_closed() == b""
 

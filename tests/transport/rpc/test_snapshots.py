@@ -53,8 +53,9 @@ async def test_error_of_save_is_returned() -> None:
     delegate = FakeSnapshotDelegate()
     delegate.archive = b""
     async with start_snapshot_server(delegate) as address:
-        with pytest.raises(RpcError, match="No cluster leader"):
+        with pytest.raises(RpcError, match="No cluster leader") as caught:
             await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
+    assert caught.value.sent_kind == "no_leader"
 
 
 async def test_captured_request_gets_captured_reply() -> None:

@@ -17,11 +17,24 @@ until request management policies --output policies; do
     echo "Waiting for a leader that accepts the management token in the secret of the servers."
     sleep 3
 done
+# The description of the policy has a hash of the last secret that got a token, so that an upgrade does not undo a revocation.
+description="Catalog sync of the Helm chart, for the secret $(sha256sum <$files/sync/token | cut -c1-16)"
+previous=$(jq -r '.[] | select(.Name == "kubernetes-sync") | .Description' policies)
 id=$(jq -r '.[] | select(.Name == "kubernetes-sync") | "/" + .ID' policies)
-jq -n '{Name: "kubernetes-sync", Description: "Catalog sync of the Helm chart", Rules: env.RULES}' >body
-request management "policy$id" --request PUT --data-binary @body --output /dev/null
+
+write_policy() {
+    jq -n --arg text "$1" '{Name: "kubernetes-sync", Description: $text, Rules: env.RULES}' >body
+    id=/$(request management "policy$id" --request PUT --data-binary @body | jq -r .ID)
+}
+
+write_policy "$previous"
 if ! request sync token/self --output /dev/null 2>/dev/null; then
+    if [[ $previous == "$description" ]]; then
+        echo "The token of the catalog sync has been deleted. For a new one, delete its Kubernetes secret and upgrade the release."
+        exit
+    fi
     jq -R '{SecretID: ., Description: "Catalog sync of the Helm chart", Policies: [{Name: "kubernetes-sync"}]}' $files/sync/token >body
     request management token --request PUT --data-binary @body --output /dev/null
 fi
+write_policy "$description"
 echo "The token of the catalog sync exists."

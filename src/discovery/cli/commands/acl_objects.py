@@ -23,6 +23,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
+from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_file, read_value
 from discovery.config.read import SourceText, parse
 from discovery.config.tree import ConfigError, to_python
@@ -287,8 +288,14 @@ class Resource:
             path = self.resolve(args, client)[0]
         name = path.removeprefix(f"{self.path}/")
         with error_context(f'Error deleting {self.display_name} "{name}"'):
+            found = client.get(path, accept=(200, 403, 404, 500)) if self.name == "token" else None
+            token = found.json() if found is not None and found.status == 200 else {}
+            remains = describe_remains(client) if has_management_policy(token) else ""
             client.delete(path)
         print_result(args, f'{self.display_name.capitalize()} "{name}" deleted successfully', {"Deleted": name})
+        copies = describe_copies(client, [name]) if token and not token.get("Local") else ""
+        for note in filter(None, (remains, copies)):
+            print(note, file=sys.stderr)
 
     def resolve(self, args: Arguments, client: Client) -> tuple[str, dict[str, Any]]:
         """Return the path for writes, which requires an ID, and the current object."""

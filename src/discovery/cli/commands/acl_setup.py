@@ -1,6 +1,5 @@
 """`acl bootstrap`, `init`, `reset`, `set-agent-token` and `translate-rules`."""
 
-import re
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -13,15 +12,25 @@ from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
+from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_value, require_arguments
+from discovery.model.error_texts import find_reset_index
 from discovery.storage.files import atomic_write
 
 _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"
 _BOOTSTRAP_ERROR: Final = "Failed ACL bootstrapping"
 _RESET_FILE: Final = "acl-bootstrap-reset"
-_RESET_INDEX: Final = re.compile(r"reset index: (\d+)")
 _ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
-_MANAGEMENT_POLICY: Final = "00000000-0000-0000-0000-000000000001"
+
+_NOT_DELETED: Final = (
+    'Tokens with other policies remain, including those with acl = "write", and so do auth methods and the local tokens of'
+    " other datacenters.\n"
+    "A secret in acl.tokens.initial_management that no leader has used yet becomes a management token when its server leads."
+)
+_ANONYMOUS_HAS_ALL: Final = (
+    "Warning: requests without a token have all rights, because the anonymous token has the policy global-management. That token"
+    f" cannot be deleted: change its policies and roles with `acl token update -id={_ANONYMOUS_ACCESSOR}`."
+)
 
 _TOKEN_TYPES: Final = {
     "default": "default",
@@ -123,21 +132,29 @@ def _reset(args: Arguments) -> None:
     with error_context(_BOOTSTRAP_ERROR):
         token = _bootstrap_again(client, Path(args.text("data-dir")) / _RESET_FILE)
         client = _authorize(client, token)
-        others = [
-            item["AccessorID"]
-            for item in client.get("/v1/acl/tokens").json()
-            if item["AccessorID"] != token["AccessorID"]
-            and any(policy["ID"] == _MANAGEMENT_POLICY for policy in item.get("Policies") or ())
-        ]
+        roles = {role["ID"] for role in client.get("/v1/acl/roles").json() if has_management_policy(role)}
+        listed = [item for item in client.get("/v1/acl/tokens").json() if item["AccessorID"] != token["AccessorID"]]
+    with_policy = [item["AccessorID"] for item in listed if has_management_policy(item)]
+    with_role = [item["AccessorID"] for item in listed if any(role["ID"] in roles for role in item.get("Roles") or ())]
+    others = [accessor for accessor in with_policy if accessor != _ANONYMOUS_ACCESSOR]
+    notes = []
     lines = format_token(token, False)
     if args.flag("revoke"):
         with error_context("Error deleting a management token"):
+            notes = [describe_remains(client), _NOT_DELETED]
             for accessor in others:
                 client.delete(f"/v1/acl/token/{accessor}")
+        notes.append(describe_copies(client, others))
         lines += [f"Deleted management token {accessor}" for accessor in others]
     elif others:
         lines += ["These management tokens remain valid. Delete them with -revoke or `acl token delete`:", *others]
     print_result(args, "\n".join(lines), {"Token": token, "OtherManagementTokens": others, "Revoked": args.flag("revoke")})
+    if through_roles := [accessor for accessor in with_role if accessor not in (*others, _ANONYMOUS_ACCESSOR)]:
+        notes += ["Warning: these tokens keep all rights through a role. Delete them with `acl token delete`:", *through_roles]
+    if _ANONYMOUS_ACCESSOR in (*with_policy, *with_role):
+        notes.append(_ANONYMOUS_HAS_ALL)
+    for note in filter(None, notes):
+        print(note, file=sys.stderr)
 
 
 def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
@@ -147,23 +164,25 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
         token = client.put(_BOOTSTRAP_PATH).json()
         return token
     except StatusError as error:
-        index = _RESET_INDEX.search(error.text)
+        index = find_reset_index(error.text)
         if error.status != 403 or index is None:
             raise
     try:
-        atomic_write(file, index[1].encode(), 0o666)
+        atomic_write(file, index.encode(), 0o666)
     except OSError as error:
         raise CommandError(f"Error writing the reset file: {format_file_error('open', error)}") from None
     try:
         token = client.put(_BOOTSTRAP_PATH).json()
     except StatusError as error:
-        file.unlink(missing_ok=True)
         if error.status != 403:
             raise
         leader = client.get("/v1/status/leader").json()
         raise CommandError(
             f"{_BOOTSTRAP_ERROR}: the leader did not find {file}. Run this command on the leader, {leader}, with its data_dir."
         ) from None
+    finally:
+        # While the file exists, any caller can get a management token.
+        file.unlink(missing_ok=True)
     return token
 
 

@@ -9,6 +9,7 @@ Each run is for one datacenter. The first run creates the primary one, and a run
 import ipaddress
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -188,6 +189,12 @@ def _init(args: Arguments) -> None:
     result |= {"CreatedTokens": [], "MissingTokens": []}
     result["CreatedTokens" if is_done else "MissingTokens"] = [token.description for token in tokens]
     print_result(args, _describe(cluster, changed, kept, report), result)
+    if args.flag("promote"):
+        print(
+            f"Note: {cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
+            " repeat the revocations and denials that may not have reached it.",
+            file=sys.stderr,
+        )
 
 
 # --- Tokens ---------------------------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from discovery.acl.identity import is_unchecked
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
@@ -18,6 +17,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.lock_guard import LOCK_DELAY_SECONDS, TERMINATE_AFTER_SECONDS, Guard, Program, Report, read_clock
 from discovery.cli.locking import REQUEST_TIMEOUT_SECONDS, Deadline, DistributedLock, KeyLock, LockError, Semaphore, Session
+from discovery.model.error_kinds import ErrorKind
 
 _PROGRAM_FAILED_EXIT_CODE: Final = 2
 _RETRY_SECONDS: Final = 2.0
@@ -133,7 +133,7 @@ def _acquire(
 
 def _is_temporary(error: Exception) -> bool:
     if isinstance(error, StatusError):
-        return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or is_unchecked(error.text)
+        return error.status >= _SERVER_ERROR or error.status == _TOO_MANY_REQUESTS or error.kind is ErrorKind.TOKEN_UNCHECKED
     return isinstance(error, RequestError)
 
 

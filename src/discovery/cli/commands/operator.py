@@ -9,7 +9,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
-from discovery.cli.output import FORMAT, format_table, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
 from discovery.model.duration import Duration
 
 from .members import get_build
@@ -149,6 +149,15 @@ def _build_server_rows(server: dict[str, Any]) -> list[tuple[str, object]]:
     return [(f"{label}:", str(value).lower() if isinstance(value, bool) else value) for label, value in values.items()]
 
 
+def describe_problems(health: dict[str, Any]) -> list[str]:
+    """Return a sentence for each server whose state is not current, from the response of `operator/autopilot/health`."""
+    return [
+        f"Server {server['Name']} has not been current since {server['ProblemSince']}: {server['Problem']}."
+        for server in health["Servers"] or ()
+        if server.get("Problem")
+    ]
+
+
 def _show_health(args: Arguments) -> int:
     with error_context("Error querying Autopilot health"):
         health: dict[str, Any] = create_client(args).get(f"{_AUTOPILOT_PATH}/health", accept=(200, _UNHEALTHY_STATUS)).json()
@@ -158,7 +167,8 @@ def _show_health(args: Arguments) -> int:
         names = [server["Name"], server["ID"], server["Address"], server["SerfStatus"], server["Version"]]
         rows.append([*names, flags[0], server["LastContact"], str(server["LastIndex"]), *flags[1:]])
     head = f"Healthy: {str(health['Healthy']).lower()}\nFailure Tolerance: {health['FailureTolerance']}\n"
-    print_result(args, f"{head}\n{format_table(rows)}", health)
+    problems = "".join(f"\n{escape_unprintable(each)}" for each in describe_problems(health))
+    print_result(args, f"{head}\n{format_table(rows)}{problems}", health)
     return 0 if health["Healthy"] else 1
 
 

@@ -2,24 +2,31 @@
 
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from discovery.cli.action import Action
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.cli.terminal import Progress
+from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId
+from discovery.server.external_files import load_local_files
 from discovery.server.replication.recovery import (
+    RAFT_DIRECTORY,
     Damage,
+    QuorumSurvives,
     RecoveryPlan,
     RecoveryRefused,
     Survivor,
     apply_plan,
+    apply_salvage,
     plan_recovery,
+    plan_salvage,
     read_survivor,
 )
 
@@ -27,28 +34,87 @@ _CONNECT_TIMEOUT: Final = 2.0
 _CONFIRMATION: Final = "yes"
 
 
+class _Salvage(NamedTuple):
+    """Plan for a damaged group beside the main one, such as `range 7`."""
+
+    name: str
+    best: Survivor
+    damage: Damage
+
+
 def _recover(args: Arguments) -> None:
     if not args.positional:
         raise UsageError("At least one data directory of a surviving server is required")
     try:
         with Progress("Reading the logs and probing the other servers"):
-            plan = _create_plan(args)
-        document = _create_document(plan)
+            plan, salvages, notes = _create_plans(args)
+        for note in notes:
+            print(note, file=sys.stderr)
+        document = _create_document(plan) if plan else {}
+        if salvages:
+            document["Groups"] = [{"Name": each.name, **_create_damage_document(each.best, each.damage)} for each in salvages]
         if not is_json(args):
-            print(_format_plan(plan))
-        if args.flag("dry-run"):
-            document["Done"] = False
-        else:
-            _confirm(args, plan)
+            print("\n\n".join([*([_format_plan(plan)] if plan else []), *map(_format_salvage, salvages)]))
+        document["Done"] = not args.flag("dry-run")
+        if document["Done"]:
+            _confirm(args)
+            now = datetime.now(UTC)
             with Progress("Copying the log and writing the configuration"):
-                copy = apply_plan(plan, datetime.now(UTC))
-            document |= {"Done": True, "Copy": str(copy)}
+                # The main group is last, because its recovery cannot be repeated.
+                copies = [apply_salvage(each.best, each.damage, now) for each in salvages]
+                if plan:
+                    copies.append(apply_plan(plan, now))
+                    document["Copy"] = str(copies[-1])
             if not is_json(args):
-                print(_format_result(plan, copy))
+                print(_format_result(plan, copies))
     except RecoveryRefused as refusal:
         raise CommandError(f"Error recovering: {refusal}") from None
     if is_json(args):
         print_json(document)
+
+
+def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage], list[str]]:
+    """Return the plans for the main group and for the others, and notes on what they leave out. Raises `RecoveryRefused`."""
+    directories = list(map(Path, args.positional))
+    local_files = load_local_files(args.load_schema().features)
+    try:
+        groups = [each for files in local_files for each in files.find_groups(directories).items()]
+    except OSError as error:
+        raise RecoveryRefused(str(error)) from error
+    notes: list[str] = []
+    salvages = [salvage for name, replicas in groups if (salvage := _plan_group(name, replicas, notes))]
+    if groups and not (directories[0] / RAFT_DIRECTORY).exists():
+        if not salvages:
+            raise RecoveryRefused(
+                "\n".join(
+                    [f"{directories[0]} has no folder {RAFT_DIRECTORY}, and no damaged range that can be recovered", *notes]
+                )
+            )
+        return None, salvages, notes
+    try:
+        return _create_plan(args), salvages, notes
+    except QuorumSurvives as refusal:
+        if not salvages:
+            raise RecoveryRefused("\n".join([str(refusal), *notes])) from None
+        return None, salvages, ["The main group has a quorum, and is not changed.", *notes]
+
+
+def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) -> _Salvage | None:
+    """Return None if a group needs no change or allows none. A refusal goes to `notes`, so that the other groups continue."""
+    own, *copies = replicas.items()
+    others = []
+    try:
+        first = read_survivor(*own)
+        for copy in copies:
+            try:
+                others.append(read_survivor(*copy))
+            except RecoveryRefused as refusal:
+                notes.append(f"A replica of {name} is left out: {refusal}")
+        planned = plan_salvage([first, *others])
+    except RecoveryRefused as refusal:
+        notes.append(f"The replica of {name} is not changed: {refusal}")
+        return None
+    return _Salvage(name, *planned) if planned else None
 
 
 def _create_plan(args: Arguments) -> RecoveryPlan:
@@ -70,12 +136,12 @@ def _is_reachable(address: str) -> bool:
         return False
 
 
-def _confirm(args: Arguments, plan: RecoveryPlan) -> None:
+def _confirm(args: Arguments) -> None:
     if args.flag(_CONFIRMATION):
         return
     if is_json(args):
         raise CommandError("Error recovering: -format=json allows no confirmation, so -yes is required")
-    print(f'Type "{_CONFIRMATION}" to write this configuration into {plan.best.directory}: ', end="", flush=True)
+    print(f'Type "{_CONFIRMATION}" to write these changes into {args.positional[0]}: ', end="", flush=True)
     if sys.stdin.readline().strip() != _CONFIRMATION:
         raise CommandError("Nothing was changed")
 
@@ -115,13 +181,13 @@ def _format_losses(plan: RecoveryPlan) -> str:
     if plan.damage is None:
         text += f"What they acknowledged after entry {best.last_index} of term {best.last_term} is lost with them."
     else:
-        text += _format_damage(plan.damage, best)
+        text += _format_damage(plan.damage, best, "Keys, services, locks and tokens")
     for server_id, count in plan.dropped:
         text += f"\n{count} entries at the end of the log of {server_id} are missing in the newest log and will be deleted."
     return text
 
 
-def _format_damage(damage: Damage, best: Survivor) -> str:
+def _format_damage(damage: Damage, best: Survivor, content: str) -> str:
     last = best.last_index
     text = f"The data is intact up to entry {last} of term {best.last_term}."
     if damage.lost_entries:
@@ -131,7 +197,7 @@ def _format_damage(damage: Damage, best: Survivor) -> str:
     elif not damage.lost_entries:
         return f"{text} That is the last one in these logs: no write is known to be lost."
     return (
-        f"{text}\nKeys, services, locks and tokens return to their state at entry {last}, also those that were deleted since.\n"
+        f"{text}\n{content} return to their state at entry {last}, also those that were deleted since.\n"
         "To lose less, also pass copies of the data directories of all other servers, or restore a newer backup afterwards."
     )
 
@@ -141,10 +207,19 @@ def _build_server_rows(plan: RecoveryPlan) -> list[list[str]]:
     return rows + [[server.id, server.address, str(server.voter).lower()] for server in plan.configuration.servers]
 
 
-def _format_result(plan: RecoveryPlan, copy: Path) -> str:
+def _format_salvage(salvage: _Salvage) -> str:
     return (
-        f"Done. The log as it was is in {copy}.\n"
-        f"Now start {plan.best.id} and the other survivors. The other survivors learn the new configuration from it.\n"
+        f"The intact parts of all logs of {salvage.name} will become the log in {salvage.best.directory}.\n"
+        f"{_format_damage(salvage.damage, salvage.best, 'The keys of the range')}"
+    )
+
+
+def _format_result(plan: RecoveryPlan | None, copies: Sequence[Path]) -> str:
+    start = "Now start all servers."
+    if plan:
+        start = f"Now start {plan.best.id} and the other survivors. The other survivors learn the new configuration from it."
+    return (
+        f"Done. The log as it was is in {', '.join(map(str, copies))}.\n{start}\n"
         'If the cluster has ranges, run "discovery range recover -all" when all survivors run and have a leader.\n'
         "Ranges that have lost their majority stay unavailable until then. It may lose writes too, and shows its plan first."
     )
@@ -159,12 +234,14 @@ def _create_document(plan: RecoveryPlan) -> dict[str, Any]:
         "Damage": plan.damage
         and {
             "Servers": [survivor.id for survivor in plan.survivors if survivor.damaged],
-            "LastIntactIndex": plan.best.last_index,
-            "LostEntries": plan.damage.lost_entries,
-            "MayLoseLaterWrites": not plan.damage.is_end_known,
+            **_create_damage_document(plan.best, plan.damage),
         },
         "Servers": [{"ID": each.id, "Address": each.address, "Voter": each.voter} for each in plan.configuration.servers],
     }
+
+
+def _create_damage_document(best: Survivor, damage: Damage) -> dict[str, Any]:
+    return {"LastIntactIndex": best.last_index, "LostEntries": damage.lost_entries, "MayLoseLaterWrites": not damage.is_end_known}
 
 
 def _create_survivor_document(survivor: Survivor) -> dict[str, Any]:
@@ -199,9 +276,11 @@ RECOVER: Final = Action(
     "DATA_DIR are the data directories of the surviving servers, which must be stopped. The command refuses to run while a "
     "quorum may still exist. It creates a copy of the log before it changes it. Acknowledged writes may be lost; the plan "
     "says which. If logs are damaged, pass the directories of all servers, as copies from other machines if necessary. Their "
-    "intact parts then become the log of the first DATA_DIR.",
+    "intact parts then become the log of the first DATA_DIR. The same holds for each range with a replica there. If "
+    "ranges.data_dir is set, repeat the command with those directories.",
     examples=("-dry-run /var/lib/discovery",),
 )
 
 # mypy does not accept a named tuple as a callable.
-run: Final[Callable[[Sequence[str]], int]] = RECOVER.__call__
+run: Final[Callable[[Sequence[str]], int]] = partial(RECOVER.__call__, load_schema=lambda: Schema(()))
+"""The command for the main group alone."""

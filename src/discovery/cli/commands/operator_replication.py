@@ -17,7 +17,7 @@ def advise_consent(primary: str) -> str:
     """Return what an operator should do about a replaced primary datacenter."""
     return (
         f'Restore a backup in {primary}, which loses later changes. Or run "discovery operator replication accept-primary", '
-        f"which deletes all copies that {primary} does not have."
+        f"which deletes all copies that {primary} does not have. Until then, no new denial or revocation arrives here."
     )
 
 

@@ -52,7 +52,7 @@ def _repair(args: Arguments) -> None:
     client = create_client(args)
     with error_context("Error repairing the server"):
         server = client.put("/v1/operator/state/repair", params={"node": args.positional[0]}).json()
-    print(f"Server {server['Node']} keeps its files in raft/differing-NUMBER, and receives the leader's state", file=sys.stderr)
+    print(f"Server {server['Node']} keeps its files in a folder differing-NUMBER, and gets the leader's state", file=sys.stderr)
     remaining, pause = args.duration("timeout") / 1e9, _POLL_SECONDS
     while True:
         time.sleep(min(pause, max(remaining, 0)))
@@ -91,7 +91,7 @@ STATE: Final = Group(
             "Compares the states of all servers at the same index",
             _compare,
             (*SERVER_FLAGS, FORMAT),
-            "The exit code is 2 if a server differs or was not compared. The keys of ranges are not compared.",
+            "The result of a server includes its replicas of ranges. The exit code is 2 if a server differs or was not compared.",
         ),
         "repair": Action(
             "operator state repair [options] SERVER",
@@ -103,7 +103,8 @@ STATE: Final = Group(
                 Flag("timeout", FlagType.DURATION, "Time to wait until the server agrees.", Duration.from_seconds(600)),
             ),
             "The agent of the server restarts, keeps its log and snapshots in another folder, and receives the state of the "
-            "leader. The cluster loses what only this server has. It does not vote until it has the new state.",
+            "leader. The cluster loses what only this server has. It does not vote until it has the new state. If only its "
+            "replica of a range differs, only that replica restarts.",
             examples=("host3",),
         ),
     },

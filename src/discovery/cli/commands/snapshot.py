@@ -36,6 +36,10 @@ if TYPE_CHECKING:
 
 
 _MISSING_FILE: Final = "Missing FILE argument"
+_REVIVED: Final = (
+    "Warning: tokens and permissions that were revoked after this snapshot was saved are valid again. Revoke them again:"
+    " `acl token list` shows the tokens.\n"
+)
 _GAP: Final = 6
 
 
@@ -208,9 +212,22 @@ def _restore_all(args: Arguments, name: str) -> None:
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
         schema = args.load_schema()
-        report, text = _describe_conversion(schema, archive, _convert(schema, archive))
+        conversion = _convert(schema, archive)
+        report, text = _describe_conversion(schema, archive, conversion)
+        # Without tokens in the snapshot, the leader creates those of its files again. Other formats may leave ACLs unchanged.
+        replaces_acls = conversion is None and create_client(args).endpoint.token
+        if replaces_acls or (archive.seekable() and _has_tokens(schema, archive, conversion)):
+            text += _REVIVED
     print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
+
+
+def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
+    """Return whether a snapshot is known to have tokens. The servers may be able to read one that this program cannot."""
+    try:
+        return any(section == "acl_tokens" for section, _ in _read_sections(schema, file, conversion))
+    except RequestFailed:
+        return False
 
 
 def _restore_keys(args: Arguments, path: str) -> None:
@@ -260,10 +277,13 @@ def _read_saved_keys(
     return read_entries, saved
 
 
-def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[DirEntry]:
+def _read_sections(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[tuple[str, list[Any]]]:
     file.seek(0)
-    state = conversion.encode() if conversion else read_state(file)
-    return (row for section, rows in read_rows(schema, state) if section == "kv" for row in rows)
+    return read_rows(schema, conversion.encode() if conversion else read_state(file))
+
+
+def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[DirEntry]:
+    return (row for section, rows in _read_sections(schema, file, conversion) if section == "kv" for row in rows)
 
 
 def _read_current_keys(client: Client, prefixes: tuple[str, ...]) -> dict[str, bytes]:
@@ -320,6 +340,7 @@ SNAPSHOT: Final = Group(
                 Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -only without making them."),
                 Flag("yes", FlagType.BOOL, "Whether to restore without a confirmation. Only a terminal is asked for one."),
             ),
+            "Tokens, users and permissions that were revoked after the snapshot was saved become valid again, except with -only.",
             examples=("backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),
         "inspect": Action(

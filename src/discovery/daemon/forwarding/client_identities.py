@@ -15,7 +15,14 @@ from typing import Final
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
-from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown, is_refusal
+from discovery.acl.identity import (
+    EVERYONE,
+    UNKNOWN_ACCESSOR,
+    Identity,
+    TokenUnchecked,
+    TokenUnknown,
+    is_refusal,
+)
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.bounded_map import BoundedMap
@@ -152,8 +159,8 @@ class ClientIdentityResolver:
             return known.identity
         if policy == "allow":
             return Identity(Authorizer((), allow_by_default=True, key="acl.down_policy = allow"))
-        raise PermissionDenied(
-            f"Permission denied: the token cannot be checked, because no server responds ({self._last_error})."
+        raise TokenUnchecked(
+            f"no server responds ({self._last_error})."
             " Until one does, this agent accepts only its recovery token (acl.tokens.agent_recovery), and the tokens that"
             " acl.down_policy allows"
         )

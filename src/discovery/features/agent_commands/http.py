@@ -16,7 +16,7 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.agent import CheckRun
-from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed
+from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed, is_unknown_method
 
 _ERROR_STATUSES: Final = (400, 403, 404, 409, 429, 503, 504)
 _command_body: Final = Decoder(AgentCommand)
@@ -35,7 +35,7 @@ async def send_command(context: RequestContext) -> Reply:
     try:
         result = await context.call(AGENT_COMMAND_SEND, SendRequest(node=node, command=command, **context.request_fields()))
     except RemoteError as error:
-        if "rpc: can't find" not in error.text:
+        if not is_unknown_method(error):
             raise
         raise RequestFailed(
             "The servers run Consul or an older release, which passes no commands to agents. "

@@ -20,6 +20,8 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import find_kind
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import (
     ANY,
@@ -51,7 +53,6 @@ _MAX_WAIT: Final = Duration.from_seconds(10)
 _WARNING_PAUSE_SECONDS: Final = 600.0
 _CONCURRENT_WRITES: Final = 32
 _ESM_SERVICE: Final = "consul-esm"
-_CONFLICT: Final = "index is stale"
 _LOCAL_NETWORKS: Final = tuple(
     ipaddress.ip_network(text)
     for text in (
@@ -352,7 +353,7 @@ class ExternalMonitor:
         values = {"node": check.node, "check": check.check_id}
         if reply.errors:
             # After a conflict, the next read brings the current version of the check.
-            if _CONFLICT not in (error := reply.errors[0].what):
+            if find_kind(error := reply.errors[0].what) is not ErrorKind.INDEX_STALE:
                 running.result = None
                 self._warn(
                     "result of an external check refused; with ACLs, acl.tokens.agent needs write access", error=error, **values

@@ -183,7 +183,7 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest, *
     try:
         reply = await context.call(schema.HISTORY_READ, request)
     except DiscoveryError as error:
-        if error.status == InvalidRequest.status or not is_unavailable(error):
+        if not is_unavailable(error):
             raise
         if is_optional:
             return HistoryReply()

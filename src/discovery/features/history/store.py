@@ -25,6 +25,18 @@ class HistoryUnavailable(RequestFailed):
     """The history of this agent cannot be read."""
 
 
+class DamagedVersion(RequestFailed):
+    """Recorded version of a key that does not match its checksum. With this status, other servers pass the text on."""
+
+    status = 503
+
+    def __init__(self, key: str, agent: str) -> None:
+        super().__init__(
+            f"a version of the key {key!r} is damaged in the history of {agent}; check its disk, and read the history of another "
+            f"agent. To begin a new one, stop {agent} and move the files {FILE_NAME}* away, which loses the recorded history"
+        )
+
+
 class HistoryStore:
     """History in the file `path`, or in memory if that is None. One thread at a time uses its only connection."""
 
@@ -95,4 +107,5 @@ class HistoryStore:
         )
         if version == 0:
             connection.executescript(tables.build_script())
+        tables.add_checksum_column(connection)
         (self.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()

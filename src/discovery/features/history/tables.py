@@ -4,10 +4,14 @@ Each row of `checks`, `catalog` and `kv` is the state of an item from `time` unt
 So the rows with `ended >= A AND time <= B` describe a period, including the state at its start. Rows are removed in the order of
 `ended`. Columns whose names end in `_key` are folded. Times are Unix times in microseconds.
 A row of `objects` is only a change, and ends at its own time.
+
+SQLite returns damaged content unchecked, so each row of `kv` has a `checksum`. Release 0.3.0 does not know that column.
+It preserves the existing checksums, and leaves the column empty in its own rows.
 """
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -37,6 +41,11 @@ _COLUMNS: Final = {
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
 """SQLite adds `id` to each index."""
 _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name_key",)}
+_CHECKED_COLUMNS: Final = (
+    *("key", "value", "flags", "state_index", "action", "time", "clock_offset"),
+    *("author_accessor", "author_description", "author_agent"),
+)
+"""Columns of `kv` that the checksum covers. The others change after the insertion, or are not shown."""
 
 _OTHER_TABLES: Final = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value);
@@ -90,6 +99,34 @@ def build_script() -> str:
     return f"BEGIN; {''.join(parts)} {identity} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;"
 
 
+def add_checksum_column(connection: sqlite3.Connection) -> None:
+    """Add the column unless the file has it. The version of the format stays, so that release 0.3.0 can still use the file."""
+    if not connection.execute(f"SELECT 1 FROM pragma_table_info('{KV}') WHERE name = 'checksum'").fetchone():
+        connection.execute(f"ALTER TABLE {KV} ADD COLUMN checksum INTEGER")
+
+
+def _compute_checksum(columns: Iterable[bytes]) -> int:
+    checksum = 0
+    for column in columns:
+        checksum = zlib.crc32(column, zlib.crc32(len(column).to_bytes(4), checksum))
+    return checksum
+
+
+def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
+    """Return the key of each damaged row of `kv` among `ids`. `key` is that by which they were selected, or empty."""
+    # Damaged columns may have any type and invalid UTF-8, which only `hex` accepts.
+    columns = ",".join(f"hex({name})" for name in ("checksum", *_CHECKED_COLUMNS))
+    statement = f"SELECT json_group_array(json_array(id, {columns})) FROM {KV} WHERE id IN (SELECT value FROM json_each(?))"
+    (text,) = connection.execute(statement, [str(list(ids))]).fetchone()
+    damaged = {}
+    for row_id, *encoded in msgspec.json.decode(text):
+        checksum, *content = map(bytes.fromhex, encoded)
+        # A damaged index of SQLite can lead to an intact row of another key.
+        if checksum not in (b"", b"%d" % _compute_checksum(content)) or (key and key.encode() != content[0]):
+            damaged[row_id] = key or content[0].decode(errors="replace")
+    return damaged
+
+
 def _get_item_column(table: str) -> str:
     return "key" if table == KV else "item"
 
@@ -125,7 +162,8 @@ def _to_columns(row: Row) -> dict[str, object]:
     columns = msgspec.structs.asdict(row)
     columns.update(ended=row.time if row.action == DELETED else FOREVER, bytes=estimate_bytes(row))
     if isinstance(row, KeyRow):
-        columns.update(flags=str(row.flags))
+        content = ((row.value or b"") if name == "value" else str(columns[name]).encode() for name in _CHECKED_COLUMNS)
+        columns.update(flags=str(row.flags), checksum=_compute_checksum(content))
     elif isinstance(row, ObjectRow):
         columns.update(item=row.item, ended=row.time, name_key=fold(row.name))
     else:

@@ -16,6 +16,8 @@ from discovery.config.options import KubernetesSync
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.delegate import Delegate
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import find_kind
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.records import EXTERNAL_SOURCE, Node, NodeService
@@ -40,7 +42,6 @@ _MAX_BYTES: Final = 256 * 1024
 _CLUSTER_META: Final = "external-k8s-cluster"
 _CLUSTER_SERVICE: Final = Key("default", "kubernetes")
 """Its UID identifies the Kubernetes cluster, and needs no further permission."""
-_CONFLICT: Final = "index is stale"
 
 
 class _Write(NamedTuple):
@@ -256,7 +257,7 @@ class Synchronizer:
             if not errors:
                 self._record(writes, reply.results or [])
                 return
-            if any(_CONFLICT in text for text in errors.values()):
+            if any(find_kind(text) is ErrorKind.INDEX_STALE for text in errors.values()):
                 raise _Conflict
             if 0 in errors:
                 raise RequestFailed(f"{errors[0]}. The token needs write access to the node {node.node}")

@@ -14,6 +14,7 @@ from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
@@ -82,14 +83,23 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 
 
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
-    method: AuthMethod
-    (method,) = await service.server.propose(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
+    _require_local_tokens(service)
+    method: AuthMethod = await service.write(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
     if not method.max_token_ttl:
         service.server.log.warning(
             "tokens of this auth method accumulate, because they never expire: set its MaxTokenTTL",
             extra=fields(auth_method=method.name),
         )
     return method
+
+
+def _require_local_tokens(service: AclService) -> None:
+    """Refuse a method or rule that no login would use. Older ones can be read and deleted, because a promotion activates them."""
+    if not service.has_local_tokens:
+        raise InvalidRequest(
+            "Token replication is required for auth methods to function. Set acl.enable_token_replication in"
+            f" {service.datacenter}, or write this in {service.primary}, which handles its logins"
+        )
 
 
 async def _complete_method(service: AclService, method: AuthMethod) -> AuthMethod:
@@ -132,7 +142,7 @@ async def _delete_method(service: AclService, request: schema.AuthMethodDeleteRe
     """Delete a method with its rules and tokens. Return whether it existed."""
     if fold(request.auth_method_name) not in service.acl.auth_methods.rows:
         return False
-    await service.server.propose(AclDelete(auth_methods=[request.auth_method_name]))
+    await service.delete(AclDelete(auth_methods=[request.auth_method_name]))
     return True
 
 
@@ -148,8 +158,8 @@ def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
 
 
 async def _set_rule(service: AclService, request: schema.BindingRuleSetRequest) -> BindingRule:
-    rule: BindingRule
-    (rule,) = await service.server.propose(AclSet(binding_rules=[await _complete_rule(service, request.binding_rule)]))
+    _require_local_tokens(service)
+    rule: BindingRule = await service.write(AclSet(binding_rules=[await _complete_rule(service, request.binding_rule)]))
     return rule
 
 
@@ -171,6 +181,8 @@ async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
     if not rule.bind_type:
         raise InvalidRequest("Invalid Binding Rule: no BindType is set")
     await check_rule(rule, method)
+    if rule.id and rule.id not in acl.binding_rules.rows:
+        raise InvalidRequest(f"cannot find binding rule {rule.id}: it has just been deleted")
     return replace(rule, id=rule.id or runtime.create_uuid())
 
 
@@ -178,7 +190,7 @@ async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteReq
     require_uuid(request.binding_rule_id, "acl binding rule")
     if request.binding_rule_id not in service.acl.binding_rules.rows:
         return False
-    await service.server.propose(AclDelete(binding_rules=[request.binding_rule_id]))
+    await service.delete(AclDelete(binding_rules=[request.binding_rule_id]))
     return True
 
 
@@ -197,7 +209,7 @@ def _find_method(service: AclService, name: str) -> AuthMethod:
     """Return the auth method for a login. Raises `DiscoveryError`."""
     method = service.acl.auth_methods.rows.get(fold(name))
     if method is None:
-        raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403)
+        raise DiscoveryError(f"ACL not found: auth method {quote(name)} not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
     _check_locality(service, method)
     return method
 
@@ -239,7 +251,7 @@ async def _create_token(service: AclService, method: AuthMethod, attributes: Att
         reason = f"TokenNameFormat gives a name of {len(token.name)} characters, expected at most {_MAX_FIELD_LENGTH}"
         raise PermissionDenied(f"Permission denied: {reason}")
     row = create_token(service.acl, token, runtime.time_ns(), is_login=True)
-    (stored,) = await service.server.propose(AclSet(tokens=[row]))
+    stored = await service.write(AclSet(tokens=[row]))
     service.server.log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
     return service.acl.show_token(stored)
 
@@ -316,5 +328,5 @@ async def _log_out(service: AclService, request: schema.LogoutRequest) -> bool:
     if not (token.local or service.is_primary):
         return await service.forward_to_primary(schema.ACL_LOGOUT, request)
     authors.set_token(token.accessor, token.description)
-    await service.server.propose(AclDelete(tokens=[token.accessor]))
+    await service.delete(AclDelete(tokens=[token.accessor]))
     return True

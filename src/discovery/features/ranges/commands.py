@@ -247,8 +247,9 @@ def _recover(args: Arguments) -> None:
     if hopeless:
         raise CommandError(
             f"These ranges have no surviving replica, and stay unavailable: {', '.join(str(row.id) for row in hopeless)}. "
-            "Start one of their servers, and repeat this command. Otherwise restore a backup, which loses all changes of the "
-            "cluster since then."
+            "Start one of their servers, and repeat this command. If their replicas are damaged, stop the servers and see "
+            '"discovery operator recover -help", which may lose writes. Otherwise restore a backup, which loses all changes of '
+            "the cluster since then."
         )
 
 

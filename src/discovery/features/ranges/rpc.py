@@ -6,7 +6,7 @@ from typing import NamedTuple
 from discovery.server.context import ServerContext
 from discovery.server.external_data import ExternalData
 
-from . import gauges
+from . import comparison, gauges
 from .backups import save
 from .backups.restore import Restorer
 from .controller import endpoints
@@ -32,6 +32,7 @@ def install(server: ServerContext) -> ServerRanges:
     controller = Controller(server, link, processes.groups.call)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
+    comparison.install_server(server, processes.groups)
     gauges.install(server.metrics, server.store, controller.find_status)
     external_data = ExternalData(
         attach=partial(save.attach, server, processes.groups),

@@ -9,10 +9,12 @@ from typing import Any, Final, NoReturn, TypeAlias
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client
+from discovery.cli.commands.operator import describe_problems
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.records import SERF_CHECK_ID
 
 from .schema import DEGRADED, DOWN
@@ -93,7 +95,7 @@ def _read_report(client: Client) -> _Json:
 def _describe_failure(error: RequestError) -> str:
     if isinstance(error, StatusError) and error.status == 404:
         return "The agent does not have the summary of services. It must be a release of discovery after 0.2."
-    if isinstance(error, StatusError) and error.text.startswith(("No known Consul servers", "rpc error getting client")):
+    if isinstance(error, StatusError) and error.kind in (ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE):
         return f'The agent cannot reach a server: {error.text}. Run "discovery doctor" on its machine, and on a server.'
     return f"The state cannot be read: {error}"
 
@@ -105,7 +107,9 @@ def _read_cluster(client: Client, leader: str) -> _Json:
         return {"Leader": leader, "Servers": None, "UnhealthyServers": None, "FailureTolerance": None}
     health = response.json()
     servers = health["Servers"] or []
+    problems = describe_problems(health)
     return {
+        **({"Problems": problems} if problems else {}),
         "Leader": next((server["Name"] for server in servers if server["Leader"]), leader),
         "Servers": len(servers),
         "UnhealthyServers": sorted(server["Name"] for server in servers if not server["Healthy"]),
@@ -148,7 +152,8 @@ def _describe_nodes(checks: list[_Json], services: list[_Json]) -> list[_Json]:
 
 def _format_report(report: _Json) -> str:
     headline = colourize(escape_unprintable(" ".join(_list_sentences(report))), _COLOURS[report["Status"]], sys.stdout)
-    remarks = [*report["Unknown"], *([_format_cluster(report["Cluster"])] if report["Cluster"] else [])]
+    cluster = report["Cluster"]
+    remarks = [*report["Unknown"], *([_format_cluster(cluster), *cluster.get("Problems", ())] if cluster else [])]
     services = [
         (each["Name"], each["Status"], f"{each['Healthy']} of {each['Instances']}", _format_since(each), _format_cause(each))
         for each in report["Services"]

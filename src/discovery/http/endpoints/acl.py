@@ -10,6 +10,7 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import ERROR_TEXT, Reply
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
@@ -118,7 +119,7 @@ class AclObjects:
                 has_existed = bool(await context.call(method, method.request_type(**fields, **context.request_fields())))
             except DiscoveryError as error:
                 # Servers of Consul 1.15 and later report a missing object with an error.
-                if f"{self._noun} does not exist" not in error.text:
+                if error.kind is not ErrorKind.ACL_OBJECT_MISSING:
                     raise
                 has_existed = False
             if not has_existed:

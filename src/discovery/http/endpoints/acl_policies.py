@@ -45,7 +45,8 @@ delete_policy = _policies.deleter("Deletes a policy.", methods.ACL_POLICY_DELETE
 async def list_roles(context: RequestContext) -> Reply:
     request = a.RoleListRequest(policy=context.params.get("policy"), **context.query_options())
     reply = await context.call(methods.ACL_ROLE_LIST, request)
-    return await context.query_reply(reply.roles or [], reply)
+    roles = [role for role in reply.roles or () if not role.name.startswith(a.REVOCATION_PREFIX)]
+    return await context.query_reply(roles, reply)
 
 
 _roles: Final = AclObjects(a.AclRole, "role", "{role}")

@@ -18,6 +18,7 @@ from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import Record
@@ -67,7 +68,7 @@ async def bootstrap(context: RequestContext) -> Reply:
     try:
         token = await context.call(methods.ACL_BOOTSTRAP_TOKENS, request)
     except DiscoveryError as error:
-        if "ACL bootstrap no longer allowed" not in error.text:
+        if error.kind is not ErrorKind.ALREADY_BOOTSTRAPPED:
             raise
         raise PermissionDenied(f"Permission denied: {error.text}") from None
     return context.json_reply(BootstrapToken(id=token.secret_id, **msgspec.structs.asdict(token)))
@@ -100,8 +101,8 @@ async def authorize(context: RequestContext) -> Reply:
     try:
         return context.json_reply(await context.call(methods.ACL_AUTHORIZE, request))
     except DiscoveryError as error:
-        # Errors of other servers have no status.
-        if "Invalid access level" in error.text or "Invalid ACL resource" in error.text:
+        # Errors of Consul's servers have no status.
+        if error.kind is ErrorKind.INVALID_ARGUMENT:
             raise InvalidRequest(error.text) from None
         raise
 

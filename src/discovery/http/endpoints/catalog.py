@@ -15,6 +15,7 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.identifiers import fold
@@ -182,7 +183,7 @@ async def read_merged(
         try:
             return await read(msgspec.structs.replace(request, merge_central_config=True))
         except DiscoveryError as error:
-            if "MergeCentralConfig True is not supported" not in error.text:
+            if error.kind is not ErrorKind.MERGE_UNSUPPORTED:
                 raise
     return await read(request)
 

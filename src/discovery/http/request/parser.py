@@ -32,6 +32,8 @@ _CACHED_HEADERS_BYTES: Final = 4096
 """Size up to which parsed headers are cached."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
+_HOST: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*")
+"""Characters of a host and its port (RFC 9112, section 3.2). As in Go, their order is not checked."""
 _MAX_ENDS: Final = 2048
 """Number of possible ends of a body in chunks that are tried at once."""
 _SINGLE_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "host", "origin"})
@@ -192,6 +194,8 @@ def _check_headers(headers: CIMultiDict[str], is_http_1_0: bool) -> None:
         raise MalformedRequest(f"header longer than {MAX_LINE_BYTES} bytes", 431)
     if "host" not in names and not is_http_1_0:
         raise MalformedRequest("missing required Host header")
+    if not _HOST.fullmatch(headers.get("Host", "")):
+        raise MalformedRequest("malformed Host header")
     if "transfer-encoding" in names and (is_http_1_0 or headers["Transfer-Encoding"].lower() != "chunked"):
         raise MalformedRequest("unsupported Transfer-Encoding")
 

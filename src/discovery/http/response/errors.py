@@ -2,7 +2,8 @@
 
 import logging
 
-from discovery.acl.identity import add_token_source, is_refusal
+from discovery.acl.identity import add_token_source
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoLeader, is_moved
 from discovery.telemetry import fields
 
@@ -29,9 +30,9 @@ def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "
     headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 404, 500) else b""
     if isinstance(error, NoLeader) and error.reason:
         return text_reply(500, str(error), headers=headers + header("X-Consul-Reason", error.reason))
-    status = 403 if error.status == 500 and is_refusal(error) else error.status
-    text = add_token_source(error.text, token_source) if status == 403 and token_source else error.text
-    return text_reply(status, text, headers=headers)
+    names_source = token_source and error.kind is ErrorKind.PERMISSION_DENIED
+    text = add_token_source(error.text, token_source) if names_source else error.text
+    return text_reply(error.status, text, headers=headers)
 
 
 def internal_error_reply(error: Exception, method: str, path: str) -> Reply:

@@ -7,6 +7,7 @@ from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID, HealthCheck, Node
@@ -128,9 +129,9 @@ def check_deregistration(call: Call) -> None:
     if not call.allows(NODE, WRITE, request.node):
         if request.service_id:
             if call.store.catalog.find_service(request.node, request.service_id) is None:
-                raise InvalidRequest(f"Unknown service '{request.service_id}'")
+                raise InvalidRequest(f"Unknown service '{request.service_id}'", kind=ErrorKind.NOT_REGISTERED)
         elif request.check_id and call.store.catalog.find_check(request.node, request.check_id) is None:
-            raise InvalidRequest(f"Unknown check '{request.check_id}'")
+            raise InvalidRequest(f"Unknown check '{request.check_id}'", kind=ErrorKind.NOT_REGISTERED)
     require_deregistration(call, request.node, request.service_id, request.check_id)
 
 

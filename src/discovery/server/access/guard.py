@@ -96,7 +96,7 @@ class Guard:
             except InvalidRequest as error:
                 if rule.redact is None:
                     raise
-                raise InvalidRequest(rule.redact(call, error.text), status=error.status) from None
+                raise InvalidRequest(rule.redact(call, error.text), status=error.status, kind=error.kind) from None
         if rule.filter is None:
             return watched
         if watched.shared is None:

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, is_refusal
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnchecked, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
@@ -141,8 +141,8 @@ class RemoteTokens:
 
     def _decide_in_outage(self, secret: str, error: DiscoveryError) -> _Known:
         if self._options.denies_in_outage:
-            raise PermissionDenied(
-                f"Permission denied: the token cannot be checked, because the primary datacenter does not respond ({error.text}),"
+            raise TokenUnchecked(
+                f"the primary datacenter does not respond ({error.text}),"
                 ' and acl.down_policy is "deny". Until it does, agents accept only their recovery token'
             )
         if (known := self._known.get(secret)) is not None:

@@ -4,7 +4,9 @@ A change takes effect with its log entry. Results are cached with the rows that 
 compare only two of them. Tokens with the same policies share their authorizer.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,10 +16,11 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.explain import Source
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnchecked, TokenUnknown
 from discovery.acl.settings import AccessOptions
-from discovery.model.acl import TokenRow
-from discovery.model.errors import DiscoveryError
+from discovery.model.acl import Permissions, TokenRow
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.server.replication import condition
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
@@ -30,6 +33,8 @@ from .token_use import TokenUseLog
 _CAPACITY: Final = 65_536
 """Number of tokens whose permissions are cached."""
 _MIN_CAPACITY: Final = 64
+_FROZEN_RECHECK_SECONDS: Final = 30.0
+_AT_LEADER: Final = ("leader", "leader, or own")
 _NEVER: Final = float("inf")
 
 
@@ -52,7 +57,8 @@ class ServerIdentityResolver:
 
     `log` records refusals, and `uses` the tokens of requests. `clock` returns seconds since 1970.
     `wait_for_state` returns when the store may be read: in the middle of a replay, it lacks valid tokens and has revoked ones.
-    `is_state_outdated` returns whether that is still so afterwards. `primary` is None in the primary datacenter.
+    `find_source` returns which state may check tokens (`replication.condition`). If that is the leader's, `ask_leader` returns
+    the permissions of a secret, or raises `NoLeader`. `primary` is None in the primary datacenter.
     """
 
     def __init__(
@@ -64,7 +70,8 @@ class ServerIdentityResolver:
         log: DecisionLog,
         uses: TokenUseLog | None = None,
         wait_for_state: Callable[[], Awaitable[None]] | None = None,
-        is_state_outdated: Callable[[], bool] = lambda: False,
+        find_source: Callable[[], condition.Source] = lambda: "own",
+        ask_leader: Callable[[str], Awaitable[Permissions]] | None = None,
         primary: RemoteTokens | None = None,
         clock: Callable[[], float] | None = None,
         missing_copies: MissingCopies | None = None,
@@ -77,7 +84,8 @@ class ServerIdentityResolver:
         self.uses = uses or TokenUseLog(self._clock())
         self._primary = primary
         self._trusts_copies = options.replicate_tokens and not options.denies_in_outage
-        self._is_state_outdated = is_state_outdated
+        self._find_source = find_source
+        self._ask_leader = ask_leader
         self._store = store
         self._options = options
         self._datacenter = datacenter
@@ -89,7 +97,22 @@ class ServerIdentityResolver:
         if not self.enabled:
             return EVERYONE
         secret = secret or ANONYMOUS_SECRET
+        if self._ask_leader is not None and self._find_source() in _AT_LEADER:
+            with suppress(NoLeader):
+                return self._identify_reply(await self._ask_leader(secret))
         return self._identify_valid(secret, await self.resolve_token(secret))
+
+    def _identify_reply(self, reply: Permissions) -> Identity:
+        if not reply.found:
+            return self._identify_unknown()
+        authorizer = self.authorize(reply.accessor_id, [policy.rules for policy in reply.policies or ()])
+        return Identity(authorizer, reply.accessor_id, reply.description, self.log, reply.changed_index)
+
+    def _identify_unknown(self) -> Identity:
+        if self._options.report_only:
+            # Clients may have sent any token before ACLs were enabled.
+            return Identity(self.authorize(UNKNOWN_ACCESSOR, []), UNKNOWN_ACCESSOR, log=self.log)
+        raise TokenUnknown(needs_bootstrap=self._needs_bootstrap())
 
     async def resolve_token(self, secret: str) -> TokenRow | None:
         """Return the token of a secret in this datacenter, or None. It may have expired. The store may be read afterwards.
@@ -119,20 +142,24 @@ class ServerIdentityResolver:
     async def _require_state(self) -> None:
         if self._wait_for_state is not None:
             await self._wait_for_state()
-        if self._is_state_outdated() and not self._options.report_only:
-            raise PermissionDenied(
-                "Permission denied: the token cannot be checked, because this server has not applied its log, which needs a"
-                " leader. Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
+        source = self._find_source()
+        may_use_store = source == "own" or (source == "leader, or own" and not self._options.denies_in_outage)
+        if not (may_use_store or self._options.report_only):
+            raise TokenUnchecked(
+                "this server has not applied its log, which needs a leader."
+                " Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
             )
 
     def find(self, secret: str) -> Identity:
         """Return the identity of a secret from the own state, which must not be half applied.
 
-        Raises `TokenUnknown`, also if the primary datacenter has to be asked.
+        Raises `TokenUnknown`, also if the leader or the primary datacenter has to be asked.
         """
         if not self.enabled:
             return EVERYONE
         secret, primary = secret or ANONYMOUS_SECRET, self._primary
+        if self._find_source() in _AT_LEADER:
+            raise TokenUnknown
         # Without replication, stored tokens are left over from a time with it.
         if primary and not (self._trusts_copies or (self._options.replicate_tokens and primary.has_current_copies(secret))):
             raise TokenUnknown
@@ -150,10 +177,7 @@ class ServerIdentityResolver:
             token = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
         if token is None or is_expired(token, now):
             self._resolved.pop(secret, None)
-            if self._options.report_only:
-                # Clients may have sent any token before ACLs were enabled.
-                return Identity(self.authorize(UNKNOWN_ACCESSOR, []), UNKNOWN_ACCESSOR, log=self.log)
-            raise TokenUnknown(needs_bootstrap=self._needs_bootstrap())
+            return self._identify_unknown()
         identity = self.identify(token)
         self.uses.last_uses[token.accessor] = now
         # Entries of deleted tokens remain until they are the oldest, so the limit follows the number of existing tokens.
@@ -163,6 +187,9 @@ class ServerIdentityResolver:
         return identity
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
+        if self.enabled and self._find_source() in _AT_LEADER:
+            # A frozen state reports no changes, so the caller has to resolve the token again.
+            return asyncio.get_running_loop().call_later(_FROZEN_RECHECK_SECONDS, callback).cancel
         secret = secret or ANONYMOUS_SECRET
         known = self._resolved.get(secret) if self._primary and not self._options.replicate_tokens else None
         find = partial(self.find, secret) if known is None else partial(self.identify, known.token)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT, check_identities
 from discovery.acl.rules import quote
-from discovery.model.acl import AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
+from discovery.model.acl import REVOCATION_PREFIX, AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest, NameTaken, RequestFailed
 from discovery.state.acl import AccessControl
@@ -205,10 +205,21 @@ def check_policy_deletion(policy: AclPolicy) -> None:
         raise InvalidRequest(f"Delete operation not permitted on the builtin {_builtin_name(policy)} policy")
 
 
+def check_role_change(role: AclRole) -> None:
+    """Raise `InvalidRequest` for the record of a revoked secret, which would become valid again without it."""
+    if role.name.startswith(REVOCATION_PREFIX):
+        raise InvalidRequest(
+            "This role records a revoked management secret, and cannot be changed or deleted. To use the secret again, create a"
+            " token with it"
+        )
+
+
 def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
     """Return a new or changed role as it is to be stored. Raises `InvalidRequest`."""
-    if role.id and role.id not in acl.roles.rows:
-        raise InvalidRequest(f"cannot find role {role.id}")
+    if role.id:
+        if role.id not in acl.roles.rows:
+            raise InvalidRequest(f"cannot find role {role.id}")
+        check_role_change(acl.roles.rows[role.id])
     _check_name("Role", role.name)
     same_name = acl.find_role(role.name)
     if same_name is not None and same_name.id != role.id:

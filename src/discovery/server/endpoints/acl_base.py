@@ -3,6 +3,7 @@
 These methods check permissions themselves, because some of them depend on the token that is read.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -11,7 +12,10 @@ import msgspec
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
 from discovery.model.acl import TokenRow
+from discovery.model.commands import AclDelete, AclSet
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method, Reply
 from discovery.model.query import QueryResult
 from discovery.model.requests import QueryOptions, Request
@@ -30,6 +34,7 @@ QueryT = TypeVar("QueryT", bound=QueryOptions)
 
 class AclDisabled(DiscoveryError):
     status = 401
+    kind = ErrorKind.ACL_DISABLED
 
     def __init__(self) -> None:
         super().__init__("ACL support disabled")
@@ -116,6 +121,41 @@ class AclService:
         identity.require(ACL, access)
         authors.set_token(identity.known_accessor, identity.description)
         return identity
+
+    async def write(self, command: AclSet) -> Any:
+        """Store one object, and return it as it is stored. Raises `DiscoveryError`, with status 409 during its deletion.
+
+        `AclSet` creates an object that is missing. So an update that follows a deletion in the log would undo that deletion,
+        although the object still existed when the update was checked. Callers must not wait between their check and this call.
+        """
+        keys = [
+            *(("token", token.accessor) for token in command.tokens),
+            *(("auth method", fold(token.auth_method)) for token in command.tokens if token.auth_method),
+            *(("policy", policy.id) for policy in command.policies),
+            *(("role", role.id) for role in command.roles),
+            *(("auth method", fold(method.name)) for method in command.auth_methods),
+            *(("binding rule", rule.id) for rule in command.binding_rules),
+        ]
+        for kind, key in keys:
+            if self.server.acl_deletions[kind, key]:
+                raise DiscoveryError(f"Cannot write: another request is deleting the {kind} {key}", status=409)
+        (stored,) = await self.server.propose(command)
+        return stored
+
+    async def delete(self, command: AclDelete) -> None:
+        """Delete objects, and refuse writes to them meanwhile. Raises `DiscoveryError`."""
+        keys = Counter([
+            *(("token", accessor) for accessor in command.tokens),
+            *(("policy", key) for key in command.policies),
+            *(("role", key) for key in command.roles),
+            *(("auth method", fold(name)) for name in command.auth_methods),
+            *(("binding rule", key) for key in command.binding_rules),
+        ])  # fmt: skip
+        self.server.acl_deletions += keys
+        try:
+            await self.server.propose(command)
+        finally:
+            self.server.acl_deletions -= keys
 
     def find_caller(self, request: Request) -> TokenRow:
         """Return the token of the caller from the own state. Raises `TokenUnknown`."""

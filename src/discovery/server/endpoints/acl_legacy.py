@@ -59,9 +59,11 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         await asyncio.to_thread(translate, given.rules)
         await service.server.replica.finish_entry()
     existing = service.acl.find_token(given.id) if given.id else None
+    if existing is not None and (request.op == "delete" or given.type == CLIENT):
+        await service.server.access_duty.revocations.record(existing, is_deleted=request.op == "delete")
     if request.op == "delete":
         if existing is not None:
-            await service.server.propose(AclDelete(tokens=[existing.accessor]))
+            await service.delete(AclDelete(tokens=[existing.accessor]))
         return given.id
     row = TokenRow(
         existing.accessor if existing is not None else runtime.create_uuid(),
@@ -72,7 +74,8 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
         legacy_type=given.type,
         legacy_rules=given.rules if given.type == CLIENT else "",
     )
-    await service.server.propose(AclSet(tokens=[row]))
+    await service.write(AclSet(tokens=[row]))
+    await service.server.access_duty.revocations.allow(row)
     return row.secret
 
 

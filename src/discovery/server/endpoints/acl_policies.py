@@ -12,7 +12,7 @@ from discovery.model.acl import AclPolicy, AclRole, TokenRow
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.query import QueryResult
 from discovery.server.access.call import READ
-from discovery.server.access.tokens import check_policy_deletion, complete_policy, complete_role
+from discovery.server.access.tokens import check_policy_deletion, check_role_change, complete_policy, complete_role
 from discovery.state.acl import POLICIES, ROLES, AccessControl, with_hash
 from discovery.state.lookup import require_uuid
 
@@ -64,8 +64,8 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
         await service.server.replica.finish_entry()
         # It may have been deleted meanwhile.
         policy = complete_policy(service.acl, request.policy)
-    (policy,) = await service.server.propose(AclSet(policies=[with_hash(policy)]))
-    return policy
+    stored: AclPolicy = await service.write(AclSet(policies=[with_hash(policy)]))
+    return stored
 
 
 async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) -> str:
@@ -75,7 +75,7 @@ async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) ->
     if policy is None:
         return ""
     check_policy_deletion(policy)
-    await service.server.propose(AclDelete(policies=[policy.id]))
+    await service.delete(AclDelete(policies=[policy.id]))
     return policy.name
 
 
@@ -112,7 +112,7 @@ def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatch
 
 
 async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
-    (role,) = await service.server.propose(AclSet(roles=[with_hash(complete_role(service.acl, request.role))]))
+    role = await service.write(AclSet(roles=[with_hash(complete_role(service.acl, request.role))]))
     return service.acl.show_role(role)
 
 
@@ -122,5 +122,6 @@ async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str
     role = service.acl.roles.rows.get(request.role_id)
     if role is None:
         return ""
-    await service.server.propose(AclDelete(roles=[role.id]))
+    check_role_change(role)
+    await service.delete(AclDelete(roles=[role.id]))
     return role.name

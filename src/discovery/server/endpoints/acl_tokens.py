@@ -4,13 +4,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import has_service_identity
+from discovery.acl.identities import GLOBAL_MANAGEMENT, has_service_identity
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import ACL
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
@@ -166,7 +167,13 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
     acl, now = service.acl, int(runtime.time() * 1e9)
     row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
-    (stored,) = await service.server.propose(AclSet(tokens=[row]))
+    old = acl.tokens.rows.get(row.accessor)
+    if old is not None and GLOBAL_MANAGEMENT.id in old.policies and GLOBAL_MANAGEMENT.id not in row.policies:
+        await service.server.access_duty.revocations.record(old, is_deleted=False)
+        # The token may have been deleted meanwhile, and must not return.
+        row = update_token(service.acl, token, now)
+    stored = await service.write(AclSet(tokens=[row]))
+    await service.server.access_duty.revocations.allow(row)
     return service.acl.show_token(stored)
 
 
@@ -179,7 +186,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
     row = service.acl.tokens.rows.get(given.accessor_id)
     if row is None or is_expired(row, runtime.time()):
         if service.is_primary:
-            raise DiscoveryError("token does not exist: ACL not found", status=403)
+            raise DiscoveryError("token does not exist: ACL not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
     if row.auth_method:
         raise InvalidRequest("Cannot clone a token created from an auth method")
@@ -193,7 +200,8 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 
 async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
     """Delete a token, and return its accessor, or an empty text if it did not exist."""
-    if not service.has_local_tokens:
+    # A local token from a time with token replication would be valid again after a promotion.
+    if not service.has_local_tokens and not ((own := service.acl.tokens.rows.get(request.token_id)) and own.local):
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     identity = await service.authorize(request, WRITE)
     if not is_uuid(request.token_id):
@@ -207,5 +215,6 @@ async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     if row is None:
         return ""
-    await service.server.propose(AclDelete(tokens=[row.accessor]))
+    await service.server.access_duty.revocations.record(row)
+    await service.delete(AclDelete(tokens=[row.accessor]))
     return row.accessor

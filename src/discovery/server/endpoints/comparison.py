@@ -1,7 +1,8 @@
 """Comparison of the states of all servers after the same log entry, and the repair of a server that differs.
 
 Raft makes the logs equal only while servers keep what they have stored, and it never looks at the states. The leader compares
-them regularly, and keeps the result in its memory. `state_digests.py` has the part of each server.
+them regularly, and keeps the result in its memory. `state_digests.py` has the part of each server. Each Raft group
+compares its own replicas, and the leader of the main group combines the results.
 
 A repaired server starts again without its log, so the rule for lost logs applies (`raft/core.py`). It receives the state of the
 leader, which must therefore be one of the majority.
@@ -10,9 +11,9 @@ leader, which must therefore be one of the majority.
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from functools import partial
+from functools import partial, reduce
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -33,7 +34,7 @@ from discovery.model.identifiers import ServerId, fold
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import Empty
 from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE, SERVERS_ONLY
-from discovery.server.context import ServerContext, answer
+from discovery.server.context import GroupContext, OtherComparison, ServerContext, answer
 from discovery.server.timestamps import current_time
 from discovery.tasks import runtime
 from discovery.telemetry import fields
@@ -56,70 +57,45 @@ _RESTART_SECONDS: Final = 1.0
 """Time in which the response to a repair can still pass through the agent that restarts."""
 
 
-class StateComparer:
-    """Endpoints and leader task of one server."""
+class Send(Protocol):
+    async def __call__(self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+        """Execute a request on another replica. Raises `DiscoveryError`."""
 
-    def __init__(self, server: ServerContext) -> None:
-        self._server = server
-        self._replica = server.replica
-        self._digests = StateDigests(server)
-        self._lock = asyncio.Lock()
-        self._last = StateComparison()
 
-    def install(self) -> None:
-        server = self._server
-        server.add_endpoint(methods.STATUS_CAPTURE, self._digests.capture, rule=SERVERS_ONLY, any_server=True)
-        server.add_endpoint(methods.STATUS_DIGEST, self._digests.read, rule=SERVERS_ONLY, any_server=True)
-        server.add_endpoint(methods.STATUS_REBUILD, self._rebuild, rule=SERVERS_ONLY, any_server=True)
-        server.add_endpoint(methods.OPERATOR_STATE_COMPARISON, answer(self._get_last), rule=OPERATOR_READ)
-        server.add_endpoint(methods.OPERATOR_STATE_COMPARE, lambda _request: self._compare(), rule=OPERATOR_WRITE)
-        server.add_endpoint(methods.OPERATOR_STATE_REPAIR, self._repair, rule=OPERATOR_WRITE)
-        server.get_comparison = self._get_last
-        server.add_leader_task(self._compare_regularly)
-        server.metrics.state_differing_servers.read = lambda: sum(each.status == DIFFERS for each in self._get_last().servers)
+class GroupComparer:
+    """Part of one replica of any Raft group. Its leader calls `compare` and `rebuild`, while it holds `lock`.
 
-    def _get_last(self) -> StateComparison:
-        """Return the last result, without the servers that were removed since."""
-        if not self._replica.leader_ready:
-            return StateComparison()
-        peers = self._replica.configuration.ids()
-        return replace(self._last, servers=[each for each in self._last.servers if each.id in peers])
+    `restart` makes this replica start again without its log.
+    """
 
-    # --- Comparison ---
+    def __init__(
+        self, group: GroupContext, *, send: Send, name_of: Callable[[ServerId], str], restart: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._group = group
+        self._replica = group.replica
+        self._send = send
+        self._name_of = name_of
+        self._restart = restart
+        self._digests = StateDigests(group)
+        self.lock = asyncio.Lock()
+        group.add_endpoint(methods.STATUS_CAPTURE, self._digests.capture, rule=SERVERS_ONLY, any_server=True)
+        group.add_endpoint(methods.STATUS_DIGEST, self._digests.read, rule=SERVERS_ONLY, any_server=True)
+        group.add_endpoint(methods.STATUS_REBUILD, self._start_again, rule=SERVERS_ONLY, any_server=True)
 
-    async def _compare_regularly(self) -> None:
-        # The result of an earlier term may name a server that another leader has repaired.
-        self._last = StateComparison()
-        await asyncio.sleep(FIRST_SECONDS)
-        while True:
-            started = runtime.monotonic()
-            try:
-                self._replica.hooks.require_capability(DIGESTS)
-                if len(self._replica.configuration.servers) > 1:
-                    await self._compare()
-            except CapabilityUnavailable as error:
-                self._server.log.debug("states not compared, will retry", extra=fields(error=error.text))
-            seconds = runtime.monotonic() - started
-            await asyncio.sleep(min(max(INTERVAL_SECONDS, _PAUSE_FACTOR * seconds), _MAX_PAUSE_SECONDS))
-
-    async def _compare(self) -> StateComparison:
+    async def compare(self) -> StateComparison:
         """Compare the states as they are after this call. Raises `NoLeader`."""
-        async with self._lock:
-            return await self._compare_locked()
-
-    async def _compare_locked(self) -> StateComparison:
         request, outcomes = await self._capture_all()
         captured = [server_id for server_id, reason in outcomes.items() if not reason]
         results = await _collect(captured, lambda server_id: self._read_digests(server_id, request))
         await self._replica.read_barrier()
-        self._last = self._evaluate(request.raft_index, {**outcomes, **results})
-        for each in self._last.servers:
+        comparison = self._evaluate(request.raft_index, {**outcomes, **results})
+        for each in comparison.servers:
             if each.status == DIFFERS:
-                self._server.log.error(
+                self._group.log.error(
                     'state of a server differs at the same index, run "discovery operator state compare"',
                     extra=fields(server=each.node, index=request.raft_index, tables=",".join(each.tables)),
                 )
-        return self._last
+        return comparison
 
     async def _capture_all(self) -> tuple[DigestRequest, dict[ServerId, str]]:
         """Make the servers capture their states. Return the request, and for each server why it has not, or an empty text.
@@ -152,9 +128,9 @@ class StateComparer:
 
     async def _call(self, method: Method[DigestRequest, Reply], request: DigestRequest, server_id: ServerId) -> Reply:
         """Execute a request on a server, which may be this one. Raises `DiscoveryError`."""
-        server, election_timeout = self._server, self._replica.timings.election_timeout
+        election_timeout = self._replica.timings.election_timeout
         if server_id == self._replica.server_id:
-            handler = server.dispatcher.endpoints[method].handler
+            handler = self._group.dispatcher.endpoints[method].handler
             assert handler is not None
             reply: Reply = await handler(request)
             return reply
@@ -162,7 +138,7 @@ class StateComparer:
             raise RequestFailed("it does not reply to the leader")
         try:
             async with asyncio.timeout(WAIT_SECONDS + election_timeout):
-                return await server.leader_link.call(server.address_of(server_id), method, request)
+                return await self._send(server_id, method, request)
         except (NoLeader, TimeoutError):
             raise RequestFailed("it does not reply to the leader") from None
 
@@ -173,7 +149,7 @@ class StateComparer:
         majority = _find_majority(digests, self._replica.configuration.voters())
         servers = []
         for peer in peers:
-            server = ComparedServer(id=peer.id, node=self._server.name_of(peer.id), voter=peer.voter)
+            server = ComparedServer(id=peer.id, node=self._name_of(peer.id), voter=peer.voter)
             if (own := digests.get(peer.id)) is None:
                 servers.append(replace(server, status=UNKNOWN, reason=outcomes.get(peer.id, "it has just been added")))
                 continue
@@ -182,32 +158,112 @@ class StateComparer:
             servers.append(replace(server, status=DIFFERS if tables else AGREES, digest=_combine(own), tables=tables))
         return StateComparison(raft_index=raft_index, time=current_time(), has_majority=bool(majority), servers=servers)
 
-    # --- Repair ---
-
-    async def _repair(self, request: RepairRequest) -> ComparedServer:
-        """Compare the states, and make a server that differs from the majority start again without its log."""
+    async def rebuild(self, comparison: StateComparison, server_id: str) -> None:
+        """Make a replica that differs from the majority in the last `comparison` start again without its log."""
         replica = self._replica
-        async with self._lock:
-            comparison = await self._compare_locked()
-            target = _select_for_repair(comparison, request.node)
-            order = DigestRequest(raft_index=comparison.raft_index, cluster_id=replica.configuration.cluster_id)
-            agreeing = [ServerId(each.id) for each in comparison.servers if each.status == AGREES and each.voter]
-            if replica.server_id not in agreeing:
-                await replica.transfer_leadership(max(agreeing, key=lambda server_id: replica.follower_state(server_id)[0]))
-            await self._call(methods.STATUS_REBUILD, order, ServerId(target.id))
-        return target
+        order = DigestRequest(raft_index=comparison.raft_index, cluster_id=replica.configuration.cluster_id)
+        agreeing = [ServerId(each.id) for each in comparison.servers if each.status == AGREES and each.voter]
+        if replica.server_id not in agreeing:
+            await replica.transfer_leadership(max(agreeing, key=lambda voter: replica.follower_state(voter)[0]))
+        await self._call(methods.STATUS_REBUILD, order, ServerId(server_id))
 
-    async def _rebuild(self, request: DigestRequest) -> Empty:
+    async def _start_again(self, request: DigestRequest) -> Empty:
         """Start again without the log, if the request follows from the last comparison. Raises `DiscoveryError`."""
         await self._digests.read(request)
-        restart = self._server.restart_without_log
-        if restart is None or not request.cluster_id:
-            raise RequestFailed("the server cannot be repaired, because it has no data directory or no cluster id")
-        await restart(_RESTART_SECONDS)
+        if not request.cluster_id:
+            raise RequestFailed("the server cannot be repaired, because it has no cluster id")
+        await self._restart()
         return Empty()
 
 
-def _select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedServer:
+class StateComparer:
+    """Endpoints for operators and leader task of one server. Their result for a server includes its replicas of other groups."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._replica = server.replica
+        self._main = GroupComparer(server, send=self._send, name_of=server.name_of, restart=self._restart)
+        self._last = StateComparison()
+
+    def install(self) -> None:
+        server = self._server
+        server.add_endpoint(methods.OPERATOR_STATE_COMPARISON, answer(self._get_last), rule=OPERATOR_READ)
+        server.add_endpoint(methods.OPERATOR_STATE_COMPARE, lambda _request: self._compare(), rule=OPERATOR_WRITE)
+        server.add_endpoint(methods.OPERATOR_STATE_REPAIR, self._repair, rule=OPERATOR_WRITE)
+        server.get_comparison = self._get_last
+        server.add_leader_task(self._compare_regularly)
+        server.metrics.state_differing_servers.read = lambda: sum(each.status == DIFFERS for each in self._get_last().servers)
+
+    def _get_last(self) -> StateComparison:
+        """Return the last result, without the servers that were removed since."""
+        if not self._replica.leader_ready:
+            return StateComparison()
+        peers = self._replica.configuration.ids()
+        return replace(self._last, servers=[each for each in self._last.servers if each.id in peers])
+
+    async def _compare_regularly(self) -> None:
+        # The result of an earlier term may name a server that another leader has repaired.
+        self._last = StateComparison()
+        await asyncio.sleep(FIRST_SECONDS)
+        while True:
+            started = runtime.monotonic()
+            try:
+                self._replica.hooks.require_capability(DIGESTS)
+                if len(self._replica.configuration.servers) > 1:
+                    await self._compare()
+            except CapabilityUnavailable as error:
+                self._server.log.debug("states not compared, will retry", extra=fields(error=error.text))
+            seconds = runtime.monotonic() - started
+            await asyncio.sleep(min(max(INTERVAL_SECONDS, _PAUSE_FACTOR * seconds), _MAX_PAUSE_SECONDS))
+
+    async def _compare(self) -> StateComparison:
+        async with self._main.lock:
+            await self._compare_groups()
+            return self._last
+
+    async def _compare_groups(self) -> tuple[StateComparison, list[OtherComparison]]:
+        """Return the results of the main group and of the others, and keep their combination. Raises `NoLeader`."""
+        others = await self._server.compare_other_groups()
+        main = await self._main.compare()
+        self._last = reduce(_include, others, main)
+        return main, others
+
+    async def _repair(self, request: RepairRequest) -> ComparedServer:
+        """Compare the states, and rebuild each replica of a server that differs from the majority of its group."""
+        async with self._main.lock:
+            main, others = await self._compare_groups()
+            target = select_for_repair(self._last, request.node)
+            for other in others:
+                await other.repair(target.id)
+            if any(each.id == target.id and each.status == DIFFERS for each in main.servers):
+                await self._main.rebuild(main, target.id)
+        return target
+
+    async def _send(self, server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+        return await self._server.leader_link.call(self._server.address_of(server_id), method, request)
+
+    async def _restart(self) -> None:
+        if self._server.restart_without_log is None:
+            raise RequestFailed("the server cannot be repaired, because it has no data directory")
+        await self._server.restart_without_log(_RESTART_SECONDS)
+
+
+def _include(comparison: StateComparison, other: OtherComparison) -> StateComparison:
+    """Return the comparison in which each server has the worse of its own result and that of its replica in another group."""
+    servers = {each.id: each for each in comparison.servers}
+    for replica in other.result.servers:
+        if (server := servers.get(replica.id)) is None:
+            continue
+        if replica.status == DIFFERS:
+            tables = [*server.tables, *(f"{table} of {other.name}" for table in replica.tables)]
+            servers[server.id] = replace(server, status=DIFFERS, tables=tables)
+        elif replica.status == UNKNOWN and server.status == AGREES:
+            servers[server.id] = replace(server, status=UNKNOWN, reason=f"its replica of {other.name}: {replica.reason}")
+    is_undecided = not other.result.has_majority and any(each.status == DIFFERS for each in other.result.servers)
+    return replace(comparison, has_majority=comparison.has_majority and not is_undecided, servers=list(servers.values()))
+
+
+def select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedServer:
     """Return the result of a server. Raises `InvalidRequest` unless it differs from a majority."""
     target = next((each for each in comparison.servers if fold(name_or_id) in (fold(each.id), fold(each.node))), None)
     if target is None:

@@ -16,6 +16,7 @@ from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
 from discovery.server.execution.dispatch import Consistency
+from discovery.server.replication.condition import Condition
 from discovery.tasks import replace_outcomes, runtime
 from discovery.transport.rpc.batches import SendAlone
 
@@ -88,7 +89,7 @@ class ServerKeys:
         if router is not None and all(router.takes(methods.KVS_GET, each) for each in requests):
             return await router.call_many(methods.KVS_GET, requests)
         consistency: Consistency = "stale" if first.allow_stale else "consistent" if first.require_consistent else "leader"
-        if consistency == "leader" and replica.leader_address and not (replica.is_leader or replica.stopped):
+        if consistency == "leader" and replica.leader_address and self._is_follower():
             outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_GET, requests)
         else:
             outcomes = await self._dispatcher.read_many(methods.KVS_GET, requests, consistency)
@@ -101,6 +102,9 @@ class ServerKeys:
             outcomes[position] = SendAlone()
         return outcomes
 
+    def _is_follower(self) -> bool:
+        return not self._replica.is_leader and self._replica.condition is not Condition.STOPPED
+
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         replica, router = self._replica, self._dispatcher.key_router
         if router is not None and any(router.takes(methods.KVS_APPLY, each) for each in requests):
@@ -108,7 +112,7 @@ class ServerKeys:
         outcomes: list[Any] = [None] * len(requests)
         if replica.leader_ready:
             outcomes = await self._apply(requests)
-        elif replica.leader_address and not (replica.is_leader or replica.stopped):
+        elif replica.leader_address and self._is_follower():
             outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_APPLY, requests)
         if set(map(type, outcomes)) == {bool}:
             return outcomes

@@ -18,6 +18,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.distance import sort_by_distance
 from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
@@ -278,7 +279,7 @@ async def _get(server: ServerContext, request: r.PreparedQuerySpecificRequest) -
     require_uuid(request.query_id, "prepared query")
     result = await server.blocking_queries.run_request(request, lambda: server.store.queries.get(request.query_id))
     if result.value is None:
-        raise NotFound("Query not found")
+        raise NotFound("Query not found", kind=ErrorKind.QUERY_NOT_FOUND)
     return server.build_reply(r.IndexedPreparedQueries, request, result.index or 1, queries=[result.value])
 
 
@@ -311,7 +312,7 @@ def _resolve(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> P
         require_render_limits(found, request.query_id_or_name)
     query = server.store.queries.resolve(request.query_id_or_name).value
     if query is None:
-        raise NotFound("Query not found")
+        raise NotFound("Query not found", kind=ErrorKind.QUERY_NOT_FOUND)
     return query
 
 

@@ -16,6 +16,7 @@ from discovery.acl.identity import PermissionDenied
 from discovery.model.comparison import CaptureReply, DigestReply, DigestRequest
 from discovery.model.errors import RequestFailed
 from discovery.server.context import GroupContext
+from discovery.server.replication.condition import Condition
 from discovery.state.digest import compute_digests
 from discovery.state.snapshot import Snapshot
 from discovery.tasks import run_in_steps, runtime
@@ -58,8 +59,8 @@ class StateDigests:
         """Wait until the entry is applied, and begin to compute the digests. Raises `DiscoveryError`."""
         self.check(request)
         replica, computation = self._replica, _Computation(request)
-        if replica.apply_failure:
-            raise RequestFailed(replica.apply_failure)
+        if replica.condition is Condition.CANNOT_APPLY:
+            raise RequestFailed(replica.explain_condition())
         self._current, replica.pause_index = None, 0
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
@@ -91,7 +92,7 @@ class StateDigests:
         computation, replica = self._current, self._replica
         if computation is None or computation.task or replica.applied_index != computation.request.raft_index:
             return
-        if not (replica.is_applying or replica.apply_failure or replica.stopped):
+        if not replica.is_applying and replica.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):
             work = self._compute(computation, self._store.capture(), self._store.drops)
             computation.task = self._tasks.spawn(work, expected=(RequestFailed,))
 
@@ -99,7 +100,9 @@ class StateDigests:
         def compute() -> dict[str, str] | None:
             steps = compute_digests(self._store.schema, view, computation.request.cluster_id.encode())
             # The view would keep a dropped state in memory.
-            while self._current is computation and self._store.drops == drops and not self._replica.stopped:
+            while (
+                self._current is computation and self._store.drops == drops and self._replica.condition is not Condition.STOPPED
+            ):
                 try:
                     next(steps)
                 except StopIteration as end:

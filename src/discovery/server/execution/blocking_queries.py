@@ -25,6 +25,8 @@ from discovery.tasks.response_memory import response_share
 T = TypeVar("T")
 
 _REPLACED_INDEX_SECONDS: Final = 1.0
+_FROZEN_SECONDS: Final = 2.0
+"""Longest wait for a change of a frozen state. The next query of the client may reach a leader again."""
 
 
 async def _no_wait() -> None:
@@ -39,7 +41,8 @@ class BlockingQueries:
     """Runs the blocking queries of a server. `default_wait` and `max_wait` are seconds.
 
     `finish_entry` is awaited before each query: the store must not be read while an entry is half applied. `catch_up`
-    waits until the store has all writes that have ended, and returns False if it cannot.
+    waits until the store has all writes that have ended, and returns False if it cannot. `is_frozen` returns whether
+    the store has stopped following the log.
     """
 
     def __init__(
@@ -51,10 +54,12 @@ class BlockingQueries:
         max_wait: float = 600.0,
         finish_entry: Callable[[], Awaitable[None]] = _no_wait,
         catch_up: Callable[[], Awaitable[bool]] = _is_always_current,
+        is_frozen: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._finish_entry = finish_entry
         self._catch_up = catch_up
+        self._is_frozen = is_frozen
         self._rng = rng
         self._default_wait = default_wait
         self._max_wait = max_wait
@@ -99,6 +104,8 @@ class BlockingQueries:
         # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
         if result.index < min_index <= max(self._store.feed.started_at, self._store.kv.transferred_at):
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
+        if self._is_frozen():
+            deadline = min(deadline, loop.time() + _FROZEN_SECONDS)
         watches = self._store.watches
         restores, first_index = watches.restores, result.index
         self.waiting += 1

@@ -15,6 +15,7 @@ from discovery.acl.expanded_token import expand_token
 from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
@@ -50,7 +51,7 @@ class _Call:
         """Execute one of our methods, and return the reply with Go's types. Raises `DiscoveryError` and `DecodeError`."""
         method = self._known.get(name)
         if method is None:
-            raise InvalidRequest(f"rpc: can't find method {name}")
+            raise InvalidRequest(f"rpc: can't find method {name}", kind=ErrorKind.UNKNOWN_METHOD)
         reply = await self.dispatch(method, await asyncio.to_thread(_to_request, request, method.request_type))
         backlog = caller_backlog.get()
         shared = None if backlog is None else backlog.take_shared(reply)
@@ -266,7 +267,7 @@ async def _get_intention(call: _Call) -> Any:
     for intention in reply["Intentions"]:
         if all(intention.get(name, "") == value for name, value in wanted.items()):
             return {**reply, "Intentions": [intention], "ResultsFilteredByACLs": False}
-    raise NotFound("Intention not found")
+    raise NotFound("Intention not found", kind=ErrorKind.INTENTION_NOT_FOUND)
 
 
 async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call) -> Any:

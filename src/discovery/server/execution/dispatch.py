@@ -10,7 +10,7 @@ Path of a request, after `sizes` has checked its fields, and `selection` has tak
 
 Consistency modes of reads (`Dispatcher.may_read`):
 
-- stale: any server replies at once from its own state. While it replays its log after a restart, the leader replies.
+- stale: any server replies at once from its own state, if its condition allows that (`replication.condition`).
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
   first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes. A follower
   executes a blocking query itself after it has caught up with the leader, so that identical ones share their results there.
@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from discovery.model import methods
 from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
@@ -38,6 +39,7 @@ from discovery.model.query import QueryResult, is_blocking, reduce_wait, resume_
 from discovery.model.sizes import is_small
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
@@ -141,12 +143,10 @@ class Dispatcher:
 
         A consistent read also needs `confirm_consistency`, called after its arrival.
         """
-        replica = self._replica
         if consistency == "leader":
-            return replica.has_valid_lease()
-        if replica.stopped:
-            return False
-        return consistency == "consistent" or not (replica.is_frozen or replica.is_recovering or self._never_had_leader())
+            return self._replica.has_valid_lease()
+        condition = self._replica.condition
+        return condition.stale_reads == "own" if consistency == "stale" else condition is not Condition.STOPPED
 
     async def wait_until_readable(self) -> None:
         """Wait until the leader may read in the default mode. Raises `NoLeader`."""
@@ -239,11 +239,11 @@ class Dispatcher:
         if method not in self.endpoints:
             await self._load_method(method)
             if method not in self.endpoints:
-                raise RequestFailed(f"rpc: can't find method {method}")
+                raise RequestFailed(f"rpc: can't find method {method}", kind=ErrorKind.UNKNOWN_METHOD)
         endpoint = self.endpoints[method]
         if endpoint.any_server:
             return await self._execute(self._execute_locally, method, request)
-        if self._replica.stopped:
+        if self._replica.condition is Condition.STOPPED:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
@@ -372,7 +372,7 @@ class Dispatcher:
             seconds = deadline - clock() if watches.restores == restores else 0
             return replace(request, max_query_time=max(1, int(seconds * 1e9)))
 
-        while not replica.stopped:
+        while replica.condition is not Condition.STOPPED:
             with suppress(NoLeader):
                 if is_leader := replica.leader_ready:
                     await self.wait_until_readable()
@@ -391,6 +391,7 @@ class Dispatcher:
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
         # A suspended leader returns no error. The read would wait until gossip reports its failure, long after the election.
+        # A write must not move, and `transport.rpc.silent_servers` ends it.
         may_move = self._is_query(method) and not is_blocking(request)
         while not self._replica.leader_ready:
             address = self._replica.leader_address
@@ -413,32 +414,39 @@ class Dispatcher:
     # --- Consistency ---
 
     async def _execute_stale(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        if self._never_had_leader():
-            raise NoLeader(self._no_leader_reason())
-        if self._replica.is_recovering:
+        replica = self._replica
+        if replica.condition.stale_reads == "leader":
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
             try:
                 return await self._execute_on_next_leader(method, request)
             except NoLeader:
-                if self._replica.is_recovering or self._replica.stopped or self._never_had_leader():
+                if replica.condition.stale_reads in ("leader", "refused"):
                     raise
-        if self._replica.is_frozen and self._replica.leader_address:
-            try:
-                return WatchedReply(await self._leader_link.call(self._replica.leader_address, method, request))
-            except NoLeader:
-                # The own state is old, but all that is left.
-                pass
-        if self._replica.is_frozen:
-            self._replica.has_outdated_readers = True
-        return await self._execute(self._read, method, request, "stale")
+        if replica.condition.stale_reads == "leader, or own":
+            with suppress(NoLeader):
+                if (forwarded := await self._forward_while_frozen(method, request)) is not None:
+                    return forwarded
+            # The own state is all that is left, but a client must not go back to it from newer data.
+            is_older = getattr(request, "min_query_index", 0) > self._store.index
+            # A refusal of the token would make client agents drop the permissions and replies that they keep for an outage.
+            if is_older or (self._guard is not None and replica.find_token_source() == "leader"):
+                raise NoLeader(self._no_leader_reason())
+        if replica.condition.stale_reads in ("leader", "refused"):
+            raise NoLeader(self._no_leader_reason())
+        reply = await self._execute(self._read, method, request, "stale")
+        # A watch of a frozen state would not fire, so a cache would keep the reply after a leader has returned.
+        return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
 
-    def _never_had_leader(self) -> bool:
-        """Return whether this server has had no leader for long enough to apply its log. Its state may be arbitrarily old.
+    async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
+        """Forward a stale read to the leader. Return None or raise `NoLeader` if there is none.
 
-        If it cannot apply its log, its state remains old, and clients may read it.
+        Wait for an election only if the last leader has outlasted the state, because the state has missed nothing otherwise.
         """
         replica = self._replica
-        return not replica.known_leader and (replica.never_had_leader or replica.is_unreplayed) and not replica.apply_failure
+        seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
+        if seconds <= 0 and not replica.known_leader:
+            return None
+        return await self._forward_to_leader(method, request, asyncio.get_running_loop().time() + seconds)
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         endpoint = self.endpoints[method]

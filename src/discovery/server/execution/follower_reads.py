@@ -13,6 +13,7 @@ from typing import Final
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
 from discovery.model.requests import ReadIndexRequest
+from discovery.server.replication.condition import Condition
 from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks, get_scheduler, runtime
 
@@ -75,7 +76,7 @@ class FollowerReads:
 
     async def catch_up(self) -> bool:
         """Wait until the store has all writes that ended before this call. Return False if the read has to be forwarded."""
-        if self._replica.stopped:
+        if self._replica.condition is Condition.STOPPED:
             return False
         if self._next is None:
             self._next = self._tasks.spawn(self._run_round())
@@ -84,8 +85,8 @@ class FollowerReads:
     async def _run_round(self) -> bool:
         async with self._lock:
             self._next = None
-            replica = self._replica
-            if not replica.leader_address or replica.is_leader or replica.is_frozen or replica.apply_failure or replica.stopped:
+            replica, condition = self._replica, self._replica.condition
+            if not replica.leader_address or replica.is_leader or condition.is_frozen or condition is Condition.STOPPED:
                 return False
             try:
                 request, started = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term), runtime.monotonic()

@@ -27,7 +27,7 @@ class LockDelays:
     def update(self) -> None:
         """Start the delays of the locks that were released since the last call. Call it after each pass of apply."""
         released = self._store.take_released_locks()
-        if self._replica.replaying:
+        if self._replica.applied_index <= self._replica.recovered_index:
             # These sessions ended before this server started, at unknown times.
             return
         now = runtime.monotonic()

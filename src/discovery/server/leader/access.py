@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import BUILTIN_POLICIES, INITIAL_POLICIES
+from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT, INITIAL_POLICIES
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.rules import InvalidRules, parse
 from discovery.acl.settings import AccessOptions
@@ -23,6 +23,7 @@ from discovery.tasks import runtime
 from discovery.telemetry import fields
 
 from . import propose
+from .revocations import INITIAL_DESCRIPTION, Revocations
 
 _RETRY_SECONDS: Final = 0.1
 _WARN_AFTER_SECONDS: Final = 60.0
@@ -52,11 +53,13 @@ class AccessDuty:
         self._servers = servers
         self._log = log
         self._ready = asyncio.Event()
+        self.revocations = Revocations(replica, store, secret=options.initial_management, is_primary=self._is_primary, log=log)
 
     async def run(self) -> None:
         """Run until cancelled."""
         self._ready.clear()
         await self._wait_for_servers()
+        await self.revocations.enforce()
         await self.close_bootstrap_if_set_up()
         if self._is_primary:
             await self._create_objects()
@@ -153,12 +156,19 @@ class AccessDuty:
         self._log.info("token created from the configuration", extra=fields(setting=setting, accessor=token.accessor))
 
     async def _create_management_token(self) -> None:
-        secret, acl = self._options.initial_management, self._store.acl
-        if not secret or acl.find_token(secret) is not None:
+        """Create the configured management token, unless its secret is in use or has been revoked."""
+        secret = self._options.initial_management
+        existing = self._store.acl.find_token(secret)
+        if not secret or (existing is not None and GLOBAL_MANAGEMENT.id in existing.policies):
             return
-        token = create_management_token(secret, "Initial Management Token", runtime.time_ns())
+        if await self.revocations.is_secret_revoked():
+            self.revocations.report()
+            return
+        if existing is not None:
+            return
+        token = create_management_token(secret, INITIAL_DESCRIPTION, runtime.time_ns())
         # The first one replaces the bootstrap, which is then no longer possible.
-        command = c.AclSet(tokens=[token]) if acl.bootstrap_index else c.AclBootstrap(token)
+        command = c.AclSet(tokens=[token]) if self._store.acl.bootstrap_index else c.AclBootstrap(token)
         await propose(self._replica, command)
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
@@ -178,10 +188,13 @@ class AccessDuty:
         """Remove the tokens that have expired. Global ones are removed by the primary datacenter."""
         await self._replica.finish_entry()
         now, acl = runtime.time_ns(), self._store.acl
-        expired = [accessor for accessor, expires in acl.expiring.items() if expires <= now]
-        own = [accessor for accessor in expired if self._is_primary or acl.tokens.rows[accessor].local]
+        expired = [acl.tokens.rows[accessor] for accessor, expires in acl.expiring.items() if expires <= now]
+        own = [token for token in expired if self._is_primary or token.local]
         for start in range(0, len(own), _BATCH):
-            await propose(self._replica, c.AclDelete(tokens=own[start : start + _BATCH]))
+            batch = own[start : start + _BATCH]
+            for token in batch:
+                await self.revocations.record(token)
+            await propose(self._replica, c.AclDelete(tokens=[token.accessor for token in batch]))
 
 
 def _is_new(acl: AccessControl) -> bool:

@@ -31,6 +31,7 @@ from discovery.telemetry import fields
 
 from . import choose_copy_wait_ns, propose, propose_groups
 from .copying import Copier
+from .revocations import is_permanent
 
 _BATCH: Final = 200
 _LISTED_PER_SECOND: Final = 20_000
@@ -150,7 +151,8 @@ class AclReplicator:
     async def _store_roles(self, listed: a.RoleBatchResponse) -> None:
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
         acl = await self._read_state()
-        deleted = acl.roles.rows.keys() - remote.keys()
+        # A revocation must still hold after a promotion, even if the primary datacenter has lost it or has never had it.
+        deleted = {key for key, role in acl.roles.rows.items() if key not in remote and not is_permanent(role)}
         changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
         groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
         groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))

@@ -1,7 +1,7 @@
 """Autopilot: monitors the health of the servers, promotes stable servers to voters, and removes dead ones.
 
-It runs on the leader and combines three sources: gossip (whether a server is alive), Raft (its last index and last contact), and
-the node metadata in the catalog (its redundancy zone). Source: Consul's documentation of autopilot.
+It runs on the leader and combines three sources: gossip (whether a server is alive), Raft (its last index, last contact and
+condition), and the node metadata in the catalog (its redundancy zone). Source: Consul's documentation of autopilot.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from discovery.model.identifiers import RaftIndex, ServerId
 from discovery.model.records import AutopilotConfig
 from discovery.model.server_members import ALIVE, STATUS_NAMES, ServerMember
 from discovery.raft.messages import Server
+from discovery.server.replication.disk_watch import Problem
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
@@ -75,6 +76,7 @@ class Observation(msgspec.Struct, frozen=True):
     last_index: RaftIndex
     stable_since: datetime
     meta: dict[str, str]
+    problem: Problem | None
 
 
 @dataclass
@@ -231,7 +233,8 @@ class Autopilot:
         trailing_logs = self._replica.count_trailing_entries(server.id)
         delay = last_contact - self._options.heartbeat_interval
         in_sync = leader or (delay <= settings.last_contact_threshold.seconds and trailing_logs <= settings.max_trailing_logs)
-        healthy = gossip_status == ALIVE and in_sync and server.id not in self._replica.find_rebuilding_servers()
+        problem = self._replica.disks.find_problem(server.id) if gossip_status == ALIVE else None
+        healthy = gossip_status == ALIVE and in_sync and not problem and server.id not in self._replica.find_rebuilding_servers()
         health = self._record_health(server.id, healthy)
         meta = self._node_meta(server.id)
         now = asyncio.get_running_loop().time()
@@ -247,7 +250,7 @@ class Autopilot:
             dead=not leader and is_dead(gossip_status, last_contact, DEAD_SERVER_TIMEOUT),
             zone=meta.get(settings.redundancy_zone_tag, "") if settings.redundancy_zone_tag else "",
         )
-        return Observation(server, member, status, last_contact, last_index, health.since_wall, meta)
+        return Observation(server, member, status, last_contact, last_index, health.since_wall, meta, problem)
 
     def _may_vote(self, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> bool:
         """Return whether a server may vote. A voter that restarts as a read replica is demoted after the stabilization time.
@@ -298,6 +301,8 @@ class Autopilot:
             healthy=observation.status.healthy,
             voter=observation.server.voter,
             stable_since=_format_time(observation.stable_since),
+            problem=observation.problem.reason if observation.problem else "",
+            problem_since=_format_time(observation.problem.since) if observation.problem else "",
         )
 
     def get_state(self) -> r.AutopilotState:

@@ -22,7 +22,8 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.capabilities import is_unavailable
-from discovery.model.commands import OriginChange
+from discovery.model.commands import AclDelete, OriginChange
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.model.replication import Origin, ReplicationReport
@@ -38,6 +39,7 @@ from . import propose
 from .copying import Copier, Replication
 
 _DOMAIN: Final = "domain-"
+_BATCH: Final = 1000
 _OLDER_RELEASE_SECONDS: Final = 600.0
 """Time for which a primary datacenter that lacks `Internal.Origin` is not asked again, because Consul logs each attempt."""
 
@@ -102,6 +104,8 @@ class Primary:
         self._is_replaced = False
         self._is_confirmed = False
         """Whether the last check has passed, and no call has failed since."""
+        self._origin_matched = asyncio.Event()
+        """Set by each check that finds the marks of the primary datacenter in the stored origin."""
         self._is_older_until = 0.0
         self._change_lock = asyncio.Lock()
         metrics.replication_primary_replaced.read = lambda: float(self._is_replaced)
@@ -114,6 +118,27 @@ class Primary:
     def report(self) -> ReplicationReport:
         states = [each.describe() for each in self._replications if each.is_running]
         return ReplicationReport(primary_datacenter=self.name, is_primary_replaced=self._is_replaced, replications=states)
+
+    async def delete_token_copies(self) -> None:
+        """Delete the global tokens, on a leader that does not copy them. A promotion would make revoked ones valid again.
+
+        It waits until the primary datacenter is recognized. Otherwise a wrong `primary_datacenter` would delete the originals.
+        Runs until it is cancelled.
+        """
+        self._origin_matched.clear()
+        await self._origin_matched.wait()
+        await self._replica.finish_entry()
+        # The anonymous token goes first: without it, servers that expect copies ask the primary datacenter for missing tokens.
+        copies = sorted(row.accessor for row in self._store.acl.tokens.rows.values() if not row.local)
+        for start in range(0, len(copies), _BATCH):
+            await propose(self._replica, AclDelete(tokens=copies[start : start + _BATCH]))
+        if copies:
+            self._log.warning(
+                "copies of global tokens deleted, because this server does not replicate tokens; to copy them again, set"
+                " acl.enabled and acl.enable_token_replication on all servers",
+                extra=fields(tokens=len(copies)),
+            )
+        await asyncio.Event().wait()
 
     # --- Calls ---
 
@@ -190,6 +215,8 @@ class Primary:
             raise PrimaryReplaced(self.name)
         if self._replica.leader_ready and not set(found) <= set(self._store.origin.get().marks):
             await self._add_marks(known, found)
+        if found and set(found) <= set(self._store.origin.get().marks):
+            self._origin_matched.set()
 
     async def _is_same_origin(self, known: list[str], found: list[str]) -> bool:
         if found and any(not mark.startswith(_DOMAIN) for mark in known):
@@ -235,7 +262,7 @@ class Primary:
         try:
             token = await self._fetch_token(ANONYMOUS_SECRET)
         except DiscoveryError as error:
-            if "ACL support disabled" in error.text:
+            if error.kind is ErrorKind.ACL_DISABLED:
                 return []
             # A refusal would count as one of the client's token.
             if not is_refusal(error):

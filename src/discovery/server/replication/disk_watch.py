@@ -2,6 +2,8 @@
 
 Followers describe their disks in their replies to heartbeats, and the leader compares them with its own. Leadership does not move
 back and forth, because a successor must meet stricter limits than those at which a leader leaves.
+
+The same report has the follower's condition, by which the leader judges its health.
 """
 
 import asyncio
@@ -9,7 +11,10 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.identifiers import ServerId
@@ -19,6 +24,7 @@ from discovery.raft.quorum import majority
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
+from .condition import Condition
 from .disk_space import DiskSpace
 
 _CHECK_SECONDS: Final = 1.0
@@ -36,6 +42,8 @@ _IDLE_SECONDS: Final = 600.0
 """Time without a write after which a disk no longer counts as slow. It may have been replaced or relieved since."""
 _RETRY_SECONDS: Final = 60.0
 """Time for which a server is passed over after a failed transfer, during which the group has accepted no writes."""
+_CATCH_UP_SECONDS: Final = 5.0
+"""Time for which a follower catches up before it reports that. Each restart would otherwise make its health change twice."""
 _MIN_REST_SECONDS: Final = 60.0
 _MAX_REST_SECONDS: Final = 3600.0
 
@@ -88,6 +96,13 @@ class Follower(NamedTuple):
         return math.inf if self.disk.max_write_seconds is None else self.disk.max_write_seconds
 
 
+class Problem(NamedTuple):
+    """Reason why the state of a follower is not current, and the time at which that began by the follower's clock."""
+
+    reason: str
+    since: datetime
+
+
 def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool, write_seconds: float) -> ServerId | None:
     """Return the follower that should take over from a leader with this disk, or None."""
     if is_low:
@@ -102,9 +117,21 @@ def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool
 
 
 class DiskWatch:
-    """Reports the disk of one replica, and applies the rule while it leads. `may_lead` has all conditions except the disk."""
+    """Reports the disk of one replica, and applies the rule while it leads.
 
-    def __init__(self, raft: Raft, space: DiskSpace, may_lead: Callable[[], bool], log: logging.Logger) -> None:
+    `find_condition` returns the condition of the replica, and the Unix time at which it began. `may_lead` has all further
+    requirements for a leader.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        space: DiskSpace,
+        find_condition: Callable[[], tuple[Condition, float]],
+        may_lead: Callable[[], bool],
+        log: logging.Logger,
+    ) -> None:
+        self._find_condition = find_condition
         self._raft = raft
         self._space = space
         self._may_lead = may_lead
@@ -129,8 +156,24 @@ class DiskWatch:
                 # The successor must not receive the earlier report.
                 self._raft.disk = DiskReport()
                 await self._leave(successor, transfer)
-            can_lead, is_resting = self._space.is_ample and self._may_lead(), runtime.monotonic() < self._rest_end
-            self._raft.disk = DiskReport(can_lead, is_resting, times.at_most, times.at_least)
+            self._raft.disk = self._build_report()
+
+    def _build_report(self) -> DiskReport:
+        (condition, since), times = self._find_condition(), self.write_times
+        can_lead = condition is Condition.CURRENT and self._space.is_ample and self._may_lead()
+        report = DiskReport(can_lead, runtime.monotonic() < self._rest_end, times.at_most, times.at_least)
+        if condition.is_frozen or (condition is Condition.CATCHING_UP and runtime.time() - since >= _CATCH_UP_SECONDS):
+            return replace(report, condition=condition.name, since=int(since))
+        return report
+
+    def find_problem(self, server_id: ServerId) -> Problem | None:
+        """Return what a follower reports about a state that is not current. Only the leader has such reports."""
+        progress = self._raft.progress.get(server_id)
+        if progress is None or (disk := progress.disk) is None or not disk.condition:
+            return None
+        # A later release may have further conditions.
+        condition = Condition.__members__.get(disk.condition)
+        return Problem(condition.reason if condition else "its log has the reason", datetime.fromtimestamp(disk.since, UTC))
 
     def find_successor(self) -> ServerId | None:
         """Return the voter to which this leader is about to transfer its leadership, or None."""

@@ -5,6 +5,7 @@ Operators configure numbers of commands, but an entry is a block of one to about
 
 from array import array
 from bisect import bisect_left
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -25,6 +26,8 @@ MIN_DELETED: Final = 8 << 20
 MAX_SHRINK_COPY: Final = 8 << 20
 """Bytes of entries that are copied at most to make the file of the log smaller. Other writes wait for that."""
 _MIN_SAVED: Final = 1 << 20
+_RETRY_SHARE: Final = 0.8
+"""The pause after a failed snapshot ends early if the state fits now, and its share of the space has fallen by this factor."""
 _ROW_BYTES: Final = 48
 """Bytes of a small row in a snapshot, apart from its key and value."""
 
@@ -73,6 +76,72 @@ class LastSnapshot(msgspec.Struct, frozen=True):
         if is_threshold_reached:
             return saved >= cost - SMALL_STATE or now - self.time >= _MAX_AGE
         return saved - commands * COMMAND_COST >= max(cost, min(LARGE_LOG, max(free_bytes, _MIN_SAVED)))
+
+
+class Situation(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that decides whether a server takes a snapshot now. Times are monotonic, in seconds."""
+
+    now: float
+    last: LastSnapshot
+    state: StateSize
+    is_state_complete: bool
+    """False during a replay and while an entry is half applied. A small state is not a sign of deletions then."""
+    peak_bytes: int
+    """Largest size of the state since space was last returned."""
+    commands: int
+    """Commands that were applied after the last snapshot. They have `log_bytes`."""
+    log_bytes: int
+    measure_reclaimable_bytes: Callable[[], int]
+    """Returns the bytes of the log that only a new snapshot can return. It asks the disk, so it is called only if needed."""
+    threshold: int | None
+    """Configured number of commands. None between the configured intervals."""
+    is_space_low: bool
+    spare_bytes: int
+    """Space on the disk above the reserve."""
+    share: float
+    """Size of a new snapshot, as a multiple of the space that it may use."""
+    refresh_at: float
+    """Time of the next snapshot on an almost full disk, if the estimates give no reason for one."""
+    retry_at: float
+    """End of the pause after a failed snapshot, which began with a share of `failed_share`."""
+    failed_share: float
+
+
+class Decision(msgspec.Struct, frozen=True):
+    is_due: bool
+    must_shrink: bool
+    """Whether so much was deleted that the files must become smaller, with or without a new snapshot."""
+    peak_bytes: int
+    """Next value of `Situation.peak_bytes`."""
+
+
+def decide_snapshot(situation: Situation) -> Decision:
+    """Decide whether a snapshot is due. Each reason needs new commands, and yields to the pause after a failure."""
+    last, state, now, commands = situation.last, situation.state, situation.now, situation.commands
+    size, peak_bytes = last.estimate_next_bytes(state), situation.peak_bytes
+    must_shrink = returns_space = False
+    if situation.is_state_complete:
+        peak_bytes = max(peak_bytes, size)
+        must_shrink = is_mostly_deleted(peak_bytes, size)
+        if must_shrink or situation.is_space_low:
+            if commands and can_save_space(last.bytes + situation.measure_reclaimable_bytes(), size):
+                returns_space = situation.share < 1
+            else:
+                peak_bytes = size
+    is_worth_its_cost = last.is_outdated(
+        state,
+        commands=commands,
+        log_bytes=situation.log_bytes,
+        is_threshold_reached=situation.threshold is not None and commands >= situation.threshold,
+        free_bytes=situation.spare_bytes,
+        now=now,
+    )
+    # A migration waits for a snapshot of the last entry, however large the state is.
+    is_demanded = situation.threshold == 1
+    must_refresh = situation.is_space_low and now >= situation.refresh_at
+    may_try = now >= situation.retry_at or situation.share < min(1.0, _RETRY_SHARE * situation.failed_share)
+    is_due = commands > 0 and may_try and (returns_space or is_worth_its_cost or is_demanded or must_refresh)
+    return Decision(is_due, must_shrink, peak_bytes)
 
 
 def is_mostly_deleted(peak_bytes: int, state_bytes: int) -> bool:

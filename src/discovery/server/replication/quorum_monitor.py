@@ -5,8 +5,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.records import NO_INCOMING_CONNECTIONS
 from discovery.model.server_members import is_placeholder
 from discovery.telemetry import fields
 from discovery.transport.rpc.client import NoReply, RpcError
@@ -52,7 +52,7 @@ class QuorumMonitor:
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
             # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
-            has_leader = replica.known_leader and replica.last_contact() < 2 * _INTERVAL_SECONDS
+            has_leader = replica.known_leader and replica.measure_silence() < 2 * _INTERVAL_SECONDS
             if has_leader or not replica.configuration.voters():
                 self.reason, self._checks_without_clients = "", 0
             else:

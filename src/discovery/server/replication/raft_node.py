@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -14,11 +15,12 @@ from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
 from discovery.raft.messages import EntryKind
 from discovery.state.store import StateStore
-from discovery.storage.errors import CorruptLog, UnsupportedFormat
-from discovery.storage.files import LOG_FILE, SNAPSHOTS
+from discovery.storage.errors import CorruptLog, MissingCount, StorageFailed, UnsupportedFormat
+from discovery.storage.files import LOG_FILE, SNAPSHOTS, has_had_log
+from discovery.storage.force_configuration import latest_configuration
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
-from discovery.storage.replacement import finish_replacement, repair_alone, set_aside
+from discovery.storage.replacement import estimate_repair_bytes, finish_replacement, repair_alone, set_aside, trust_without_count
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics, fields
@@ -171,9 +173,25 @@ def open_storage(
     Without `can_rebuild`, raise `CorruptLog` in that case, and leave the files.
     """
     finish_replacement(directory)
+    is_replaced = False
+    while True:
+        try:
+            return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
+        except CorruptLog as error:
+            if is_replaced:
+                raise
+            is_replaced = _handle_damage(error, directory, server_id, log, can_rebuild=can_rebuild)
+
+
+def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log: logging.Logger, *, can_rebuild: bool) -> bool:
+    """Prepare the files for another attempt to open them, or raise `StorageError`. Return whether they were replaced."""
     try:
-        return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
-    except CorruptLog as error:
+        if isinstance(error, MissingCount) and trust_without_count(directory, server_id, can_rebuild=can_rebuild):
+            log.warning(
+                "Raft log is used without its count of writes, its newest writes may be lost; check the data and the disk",
+                extra=fields(error=str(error)),
+            )
+            return False
         if folder := repair_alone(directory, server_id):
             log.warning(
                 "damaged Raft files were replaced by their intact parts, no data is lost; check the disk",
@@ -185,19 +203,33 @@ def open_storage(
                 extra=fields(error=str(error), folder=set_aside(directory, server_id), without_leader=RECOVERY_ADVICE),
             )
         else:
-            raise
-    return _open_files(create_store(schema), directory, server_id, log, is_temporary=is_temporary)
+            raise error
+    except (OSError, StorageFailed) as failure:
+        megabytes = math.ceil(estimate_repair_bytes(directory) / (1 << 20))
+        raise StorageFailed(
+            f"{error}. The repair needs up to {megabytes} MiB of free space in {directory}, and has failed: {failure}. "
+            "Free that space or repair the disk, and start again"
+        ) from failure
+    return True
 
 
 def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool) -> Storage:
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
+        if has_had_log(directory) and log_store.read_owner() is None:
+            log.warning(
+                "Raft log is missing or empty although this server has run before; its data is lost unless other servers have it",
+                extra=fields(file=log_store.path),
+            )
         log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
         _refuse_unknown_commands(store.schema, log_store, recovered)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
+        if len(latest_configuration(recovered).servers) > 1:
+            # Release 0.3.0 does not do this when the cluster grows, and a crash or a full disk can prevent it.
+            log_store.copy_wal_to_database()
     except BaseException:
         log_store.close()
         raise

@@ -37,6 +37,10 @@ class RecoveryRefused(Exception):
     """Recovery is impossible or not needed. Nothing was changed. The text explains why, and what to do instead."""
 
 
+class QuorumSurvives(RecoveryRefused):
+    """Recovery is not needed."""
+
+
 class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     """Content of the data directory of a stopped server."""
 
@@ -99,8 +103,11 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 # --- Read ---
 
 
-def read_survivor(data_directory: Path) -> Survivor:
-    """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`."""
+def read_survivor(data_directory: Path, default_id: ServerId | None = None) -> Survivor:
+    """Read the data directory of a stopped server, or its `raft` subdirectory. Raises `RecoveryRefused`.
+
+    A damaged log that has lost its ID gets `default_id`, or else the one in the file `node-id`.
+    """
     directory = data_directory / RAFT_DIRECTORY if (data_directory / RAFT_DIRECTORY).is_dir() else data_directory
     if (data_directory / LOG_FILE).exists():
         directory = data_directory
@@ -116,19 +123,19 @@ def read_survivor(data_directory: Path) -> Survivor:
                 if can_vote(recovered) or not list_set_aside(directory):
                     return _describe_intact(directory, log.read_owner(), recovered)
         except CorruptLog:
-            return _read_damaged(directory, is_set_aside=False)
-        return _read_damaged(directory, is_set_aside=True)
+            return _read_damaged(directory, default_id, is_set_aside=False)
+        return _read_damaged(directory, default_id, is_set_aside=True)
     except (StorageError, OSError) as error:
         raise RecoveryRefused(str(error)) from error
 
 
-def _read_damaged(directory: Path, *, is_set_aside: bool) -> Survivor:
+def _read_damaged(directory: Path, default_id: ServerId | None, *, is_set_aside: bool) -> Survivor:
     current = Remains(directory)
     is_repaired_alone = not is_set_aside and salvage_without_loss(current) is not None
     has_vote = is_repaired_alone and current.log.hard_state.vote != UNKNOWN_VOTE
     sources = (current, *map(Remains, () if has_vote else list_set_aside(directory)))
     id_file = directory.parent / "node-id"
-    owner = next(filter(None, (each.log.owner for each in sources)), None) or ServerId(id_file.read_text().strip().lower())
+    owner = next(filter(None, (each.log.owner for each in sources)), default_id) or ServerId(id_file.read_text().strip().lower())
     return _describe_salvaged(directory, owner, salvage(sources), sources, has_vote=has_vote)
 
 
@@ -223,6 +230,18 @@ def plan_recovery(
     )
 
 
+def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | None:
+    """Return the first survivor as `apply_salvage` will leave it, and what it will lack. Raises `RecoveryRefused`.
+
+    This is for a group that changes its configuration by itself. None: nothing is damaged, or the intact logs are a quorum.
+    """
+    voters = max(survivors, key=lambda survivor: survivor.order).configuration.voters()
+    intact = {survivor.id for survivor in survivors if survivor.can_vote}
+    if 2 * len(voters & intact) > len(voters) or not any(each.damaged and not each.can_vote for each in survivors):
+        return None
+    return _combine(survivors)
+
+
 def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
     """Return the first survivor as it will be with the intact parts of all, and what these lack."""
     try:
@@ -278,7 +297,7 @@ def _refuse_quorum(previous: Configuration, survivors: set[ServerId], reachable:
     needed = len(voters) // 2 + 1
     present = len(voters & survivors)
     if present >= needed:
-        raise RecoveryRefused(
+        raise QuorumSurvives(
             f"{present} of {len(voters)} voters survive, which is a quorum: start them, no data is lost. "
             "A server with a lost or damaged log does not count: leave it out of -survivor"
         )
@@ -308,10 +327,10 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     Raises `RecoveryRefused`, also if the log has changed since it was read.
     """
     best = plan.best
-    copy = best.directory / f"{COPY_PREFIX}{now:%Y%m%dT%H%M%SZ}"
+    if plan.damage is not None:
+        return apply_salvage(best, plan.damage, now, plan.configuration)
+    copy = best.directory / _name_copy(now)
     try:
-        if plan.damage is not None:
-            return _replace_damaged(plan, plan.damage.log, copy.name)
         log = LogStore(best.directory / LOG_FILE)
         try:
             recovered = recover(log, SnapshotStore(best.directory / SNAPSHOTS))
@@ -327,16 +346,27 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     return copy
 
 
-def _replace_damaged(plan: RecoveryPlan, salvaged: SalvagedLog, name: str) -> Path:
-    best = plan.best
+def apply_salvage(best: Survivor, damage: Damage, now: datetime, configuration: Configuration | None = None) -> Path:
+    """Replace the files of `best` by the intact parts of all logs, and return the directory with the previous files.
+
+    Without a new `configuration`, it has no vote afterwards. Raises `RecoveryRefused`.
+    """
 
     def create(new: Path) -> None:
         read, found = best.damaged[0].log, DamagedLog(best.directory / LOG_FILE)
         if (read.hard_state, read.terms) != (found.hard_state, found.terms):
             raise RecoveryRefused(f"{best.directory} has changed since it was read: run the recovery again")
         # The vote in the last term may be unknown, so `force_configuration` must begin a later one.
-        salvaged.write(new, best.id, HardState(best.term, UNKNOWN_VOTE))
-        with closing(LogStore(new / LOG_FILE)) as log:
-            force_configuration(log, recover(log, SnapshotStore(new / SNAPSHOTS)), plan.configuration)
+        damage.log.write(new, best.id, HardState(best.term, UNKNOWN_VOTE))
+        if configuration is not None:
+            with closing(LogStore(new / LOG_FILE)) as log:
+                force_configuration(log, recover(log, SnapshotStore(new / SNAPSHOTS)), configuration)
 
-    return replace_files(best.directory, name, create)
+    try:
+        return replace_files(best.directory, _name_copy(now), create)
+    except (StorageError, OSError) as error:
+        raise RecoveryRefused(str(error)) from error
+
+
+def _name_copy(now: datetime) -> str:
+    return f"{COPY_PREFIX}{now:%Y%m%dT%H%M%SZ}"

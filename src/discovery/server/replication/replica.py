@@ -50,10 +50,11 @@ from discovery.tasks import BackgroundTasks, OrderedSet, read_in_thread, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
+from .compaction import Compaction
+from .condition import Condition, Source
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
-from .log_retention import MAX_SHRINK_COPY, AppliedEntries, compute_trailing_limit
-from .log_writer import HANG_SECONDS, LogWriter
+from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
@@ -114,8 +115,6 @@ class Hooks(msgspec.Struct):
     leadership_lost: Callable[[], None] = lambda: None
     applied: Callable[[], None] = lambda: None
     """A pass of apply has ended."""
-    log_grown: Callable[[], None] = lambda: None
-    """Entries with about a megabyte have been applied since the last call."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
     require_capability: Callable[[Capability], None] = lambda capability: None
@@ -130,6 +129,13 @@ class Hooks(msgspec.Struct):
     """What `failed` causes, for the log."""
 
 
+class _ApplyFailure(msgspec.Struct):
+    """`advice` names the entry, and says what to do. The state was last known to be current at the monotonic `current_at`."""
+
+    advice: str
+    current_at: float
+
+
 class _PendingChange(msgspec.Struct):
     """Change of the Raft configuration that is in the log but not applied yet."""
 
@@ -138,9 +144,12 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
-_GROWTH_STEP_BYTES: Final = 1 << 20
+_UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
+"""Age that is reported for a state that may have been frozen since before the start of this server."""
 _CATCH_UP_SECONDS: Final = 30.0
-"""Time after its start in which a follower usually receives the entries that it has missed."""
+"""Time after its start, or after a gap in its contact, in which a follower usually receives the entries that it has missed."""
+_OUTLAST_SECONDS: Final = 3.0
+"""Time after which a leader probably has writes that a frozen state lacks. One that fails at the same entry ends sooner."""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
 _MAX_REPLAY_STALL_SECONDS: Final = 7.0
 """Longest time that a request waits for the next entry of a replay. It is the default of `rpc_hold_timeout`."""
@@ -190,8 +199,6 @@ class Replica:
         writer.on_full = self._on_disk_full
         writer.on_writable = self._on_disk_writable
         writer.on_hang = self._on_disk_hang
-        self.has_outdated_readers = False
-        """Whether queries or caches may depend on a state that a hanging disk has frozen."""
         self.space = space
         self._store = store
         store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
@@ -201,7 +208,7 @@ class Replica:
         self._log = log
         self._loop = loop
         self.hooks = Hooks()
-        self.disks = DiskWatch(raft, space, lambda: not (self.apply_failure or self.is_unreplayed) and self.hooks.may_lead(), log)
+        self.disks = DiskWatch(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
@@ -212,19 +219,12 @@ class Replica:
         self._is_behind = False
         """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
-        self._applied = AppliedEntries(raft.applied_index)
-        self._compaction_end = 0
-        """Index up to which the stored log is being deleted. 0 if it is not."""
-        self._must_shrink = False
-        """Whether the next step of the compaction makes the files of the log smaller."""
-        self._grown_bytes = 0
-        """Bytes of the entries that were applied since the last call of `Hooks.log_grown`."""
+        self.compaction = Compaction(raft=raft, log_store=log_store, writer=writer, space=space, guard=self._guarded)
         self._proposals.on_added = space.record_proposal
         space.measure_proposals, space.measure_growth = self._proposals.measure_bytes, log_store.measure_growth
         self._reads = BackgroundTasks()
         self._received_blocks = ReceivedBlocks(store.schema)
-        self.apply_failure = ""
-        """Why this server cannot apply the log, and what to do. It then returns only stale data. Empty: it can."""
+        self._failure: _ApplyFailure | None = None
         self.pause_index = 0
         """Entry after which a pass of apply ends, so that `hooks.applied` sees the state at exactly this index."""
         self._change_lock = asyncio.Lock()
@@ -238,11 +238,19 @@ class Replica:
         self._scheduled = False
         self._stopped = False
         self._started_at = runtime.monotonic()
-        self._last_recovered_index = raft.last_index
+        self.recovered_index = raft.last_index
+        """Last entry that was in the log at the start."""
         self._rebuilt_index = 0
         """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
+        self._noted_condition, self._condition_since = self.condition, runtime.time()
+        self._changed_at = self._started_at
+        """Monotonic time of the last change of the condition or of the leader."""
+        self._is_outlasted = False
+        """Whether a leader has continued to work while the state was frozen."""
+        self._gap_start = self._gap_end = -math.inf
+        """Monotonic times between which the state last followed no leader."""
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
 
@@ -254,6 +262,74 @@ class Replica:
     def stop(self) -> None:
         """Stop taking part in the cluster. Waiting calls fail with `OutcomeUnknown`."""
         self._halt(OutcomeUnknown("the server is shutting down"))
+
+    # --- Condition ---
+
+    @property
+    def condition(self) -> Condition:
+        """Whether the state follows the log. The module `condition` has the table of causes and of allowed reads."""
+        raft = self._raft
+        if self._stopped:
+            return Condition.STOPPED
+        if raft.installing is not None:
+            return Condition.CATCHING_UP
+        if self._failure is not None:
+            return Condition.CANNOT_APPLY
+        applied = raft.applied_index
+        is_replaying = applied < self.recovered_index and applied < raft.last_index
+        lacks_earlier_state = is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
+        if raft.leader_id is None and (lacks_earlier_state or not self._had_leader):
+            return Condition.STARTING if self._had_leader or self.recovered_index else Condition.NEW
+        if lacks_earlier_state:
+            return Condition.STALLED if self.space.is_full else Condition.CATCHING_UP
+        if (self.space.is_full or self._writer.hanging_seconds) and raft.role is not Role.LEADER:
+            return Condition.DISK_FULL if self.space.is_full else Condition.DISK_HANGS
+        return Condition.CURRENT
+
+    def _note_condition(self) -> None:
+        """Record when the condition has changed. If the state is frozen now, end the blocking queries and cached responses."""
+        condition = self.condition
+        if condition is not self._noted_condition:
+            self._noted_condition, self._condition_since, self._changed_at = condition, runtime.time(), runtime.monotonic()
+            if condition.is_frozen:
+                for _ in self._store.watches.fire_all():
+                    pass
+        self._is_outlasted = condition.is_frozen and (
+            self._is_outlasted or self._raft.leader_contact > self._changed_at + _OUTLAST_SECONDS
+        )
+
+    def _note_gap(self, now: float) -> None:
+        """Record that the state is old, before a message resets its age. The next entries may be from any time in this gap."""
+        if (age := self.last_contact()) > self.timings.election_timeout:
+            if now > self._gap_end + _CATCH_UP_SECONDS:
+                self._gap_start = now - age
+            self._gap_end = now
+
+    def find_token_source(self) -> Source:
+        """Return which state may check tokens. A state that a leader has outlasted may have tokens that were revoked."""
+        return "leader" if self._is_outlasted else self.condition.tokens
+
+    def _find_noted_condition(self) -> tuple[Condition, float]:
+        self._note_condition()
+        return self._noted_condition, self._condition_since
+
+    def explain_condition(self) -> str:
+        """Return why this server cannot apply or write its log, and what to do. Empty: it can."""
+        return self._failure.advice if self._failure else self.space.describe()
+
+    def last_contact(self) -> float:
+        """Return the age of the state in seconds: the time since the last message from the leader. 0 on the leader itself.
+
+        Messages that cannot update the state do not count.
+        """
+        if self.is_leader:
+            return 0.0
+        failed_seconds = runtime.monotonic() - self._failure.current_at if self._failure else 0.0
+        return max(self.space.full_seconds, self._writer.hanging_seconds, failed_seconds, self.measure_silence())
+
+    def measure_silence(self) -> float:
+        """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
+        return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
 
     # --- Status ---
 
@@ -285,11 +361,6 @@ class Replica:
     def applied_index(self) -> RaftIndex:
         return RaftIndex(self._raft.applied_index)
 
-    @property
-    def replaying(self) -> bool:
-        """Whether the applied entries are still those that were in the log at the start."""
-        return self._raft.applied_index <= self._last_recovered_index
-
     def follower_state(self, server_id: ServerId) -> tuple[RaftIndex, float]:
         """Return the last index that a server has replicated, and the seconds since its last message. Only for the leader.
 
@@ -316,17 +387,12 @@ class Replica:
     def seconds_since_contact(self, server_id: ServerId) -> float:
         """Return the seconds since the last Raft message of another server. Infinity if it does not send any to this one."""
         if server_id == self.leader_id and not self.is_leader:
-            return self.last_contact()
+            return self.measure_silence()
         return self.follower_state(server_id)[1]
 
     def term_at(self, index: RaftIndex) -> int:
         """Return the term of a log entry, or 0 if the entry is not in the log."""
         return self._raft.term_at(index) or 0
-
-    @property
-    def stopped(self) -> bool:
-        """Whether the replica has stopped or failed. Its state must not be read then."""
-        return self._stopped
 
     @property
     def is_leader(self) -> bool:
@@ -338,54 +404,25 @@ class Replica:
         return self._ready_term == self._raft.term and self._raft.role is Role.LEADER and not self._stopped
 
     @property
-    def is_frozen(self) -> bool:
-        """Whether the state falls behind that of the leader, because the disk is full or hangs.
-
-        All watches fire when this begins, because caches could otherwise return old data until it ends.
-        """
-        return (self.space.is_full or self._writer.hanging_seconds > 0) and not self.is_leader
-
-    @property
     def _may_tick(self) -> bool:
         """False for a follower with a full disk. It would start elections that it cannot finish, and refuse the leader."""
         return not self.space.is_full or self.is_leader
 
     @property
-    def is_unreplayed(self) -> bool:
-        """Whether a restarted server has had no leader yet, or has not applied the log of its last run."""
-        if self._had_leader:
-            return self._lacks_earlier_state()
-        return self._last_recovered_index > 0 and not self.known_leader
-
-    def _lacks_earlier_state(self) -> bool:
-        raft = self._raft
-        applied = raft.applied_index
-        is_replaying = applied < self._last_recovered_index and applied < raft.last_index
-        return is_replaying or raft.is_rebuilding or applied < self._rebuilt_index
-
-    @property
-    def is_recovering(self) -> bool:
-        """Whether the state may be older than it once was: this server replays its log, is rebuilt, or loads a snapshot."""
-        return self._raft.installing is not None or (
-            self._lacks_earlier_state() and self.known_leader and not (self.apply_failure or self.space.is_full)
-        )
-
-    @property
     def known_leader(self) -> bool:
-        return self._raft.leader_id is not None
-
-    @property
-    def never_had_leader(self) -> bool:
-        return not self._had_leader
+        return self.leader_id is not None
 
     @property
     def leader_id(self) -> ServerId | None:
+        # A frozen replica starts no election, so Raft would never forget its last leader.
+        if self._noted_condition.is_frozen and self.measure_silence() > self.timings.election_timeout:
+            return None
         return self._raft.leader_id
 
     @property
     def leader_address(self) -> Address:
         """Address of the leader, empty if no leader is known."""
-        leader = self._raft.leader_id
+        leader = self.leader_id
         return self._address_of(leader) if leader is not None else _NO_ADDRESS
 
     @property
@@ -405,16 +442,6 @@ class Replica:
         read already.
         """
         return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(runtime.monotonic())
-
-    def last_contact(self) -> float:
-        """Return the seconds since the last message from the leader. 0 on the leader itself.
-
-        While the disk is full or hangs, messages of the leader do not update the state, and do not count.
-        """
-        if self.is_leader:
-            return 0.0
-        silent_seconds = runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
-        return max(self.space.full_seconds, self._writer.hanging_seconds, silent_seconds)
 
     async def wait_for_leadership_change(self, timeout: float) -> None:
         """Wait until the known leader changes or this server becomes a ready leader, but at most `timeout` seconds."""
@@ -543,22 +570,27 @@ class Replica:
     async def finish_replay(self) -> None:
         """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`.
 
-        Raises `NoLeader` if it makes no progress. A server without a vote never forgets its leader, that leader may be unable
-        to commit, and a disk can hang.
+        Raises `NoLeader` if it has stopped or makes no progress. A server without a vote never forgets its leader, that leader
+        may be unable to commit, and a disk can hang.
         """
         applied, deadline = -1, math.inf
-        while (self.is_recovering or (self.replaying and self._has_unapplied())) and not self._stopped:
+        while self.condition is Condition.CATCHING_UP or self._has_unapplied_old_entries():
             if applied != self._raft.applied_index:
                 applied, deadline = self._raft.applied_index, runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
             is_waiting = not (self._raft.installing or self._has_unapplied())
             if runtime.monotonic() > deadline or (is_waiting and self.last_contact() > self.timings.election_timeout):
                 raise NoLeader("this server lacks part of its state, and does not catch up at present; use another server")
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
+        if self._stopped:
+            raise NoLeader("this server has stopped")
         await self.finish_entry()
+
+    def _has_unapplied_old_entries(self) -> bool:
+        return self._raft.applied_index <= self.recovered_index and self._has_unapplied() and not self._stopped
 
     def _has_unapplied(self) -> bool:
         raft = self._raft
-        return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self.apply_failure
+        return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self._failure
 
     # --- Membership changes ---
 
@@ -637,6 +669,7 @@ class Replica:
             # This server cannot take over the leadership, because it cannot store its vote.
             messages = [message for message in messages if not isinstance(message, TimeoutNow)]
         self._replication_metrics.received(messages)
+        self._note_gap(now)
         try:
             for message in messages:
                 if type(message) is AppendEntries and message.entries:
@@ -684,7 +717,7 @@ class Replica:
         """Continue after the snapshot that replaced the state. The stored log must begin after it."""
         self._raft.snapshot_installed(meta)
         self._end_application()
-        self.apply_failure = ""
+        self._failure = None
         self._raft.set_electable(True)
         self._schedule()
 
@@ -696,57 +729,6 @@ class Replica:
     def snapshot(self) -> SnapshotMeta | None:
         """Newest durable snapshot."""
         return self._raft.snapshot
-
-    def measure_log(self) -> tuple[int, int]:
-        """Return the commands and the bytes that were applied after the newest snapshot."""
-        return self._applied.measure_after(self._raft.snapshot.index if self._raft.snapshot else 0)
-
-    def measure_log_file(self) -> int:
-        """Return the size of the database of the log. Raises `OSError`."""
-        return self._log_store.path.stat().st_size
-
-    @property
-    def unused_log_bytes(self) -> int:
-        """Space of deleted entries that the log had at the start of this server."""
-        return self._log_store.unused_bytes
-
-    def can_shrink_log(self, meta: SnapshotMeta) -> bool:
-        """Return whether the entries after a snapshot are few enough to be copied at once."""
-        return self._applied.measure_after(meta.index)[1] <= self._compute_copy_limit()
-
-    def _compute_copy_limit(self) -> int:
-        # A small copy may fit into the write-ahead log even on a full disk.
-        return min(MAX_SHRINK_COPY, max(self.space.snapshot_bytes, MAX_SHRINK_COPY // 32))
-
-    def compact(self, meta: SnapshotMeta, trailing: int, *, shrinks: bool = False) -> bool:
-        """Delete the log entries that a durable snapshot covers, except the last `trailing` commands, within a limit in bytes.
-
-        Return False if further entries remain because followers need them. Call again later then.
-        With `shrinks`, also return the space to the file system, as far as `can_shrink_log` allows it.
-        """
-        limit = compute_trailing_limit(meta.size, self.space.spare_bytes + self._applied.measure_after(0)[1])
-        max_count = self._applied.count_by_bytes(meta.index, limit)
-        count = min(self._applied.count_by_commands(meta.index, trailing), max_count)
-        up_to = self._raft.compact(meta, count, max_count)
-        self._applied.discard(up_to)
-        self._must_shrink |= shrinks and up_to > 0
-        is_running, self._compaction_end = bool(self._compaction_end), up_to
-        if not is_running:
-            self._continue_compaction()
-        return up_to >= meta.index - count
-
-    def _continue_compaction(self) -> None:
-        end = self._compaction_end
-        if self._must_shrink:
-            self._must_shrink, limit = False, self._compute_copy_limit()
-            if self._applied.measure_after(end)[1] > limit:
-                # The writer need not count the entries. It can still shorten the write-ahead log.
-                limit = 0
-            self._writer.submit_deferred(lambda: self._log_store.shrink(end, limit), self._guarded(self._continue_compaction))
-        elif self._log_store.base_index < end or self._log_store.is_shrinking:
-            self._writer.submit_deferred(lambda: self._log_store.compact_step(end), self._guarded(self._continue_compaction))
-        else:
-            self._compaction_end = 0
 
     def restart_log_after(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Replace the stored log by an empty one that begins after a snapshot, then call `done`."""
@@ -774,7 +756,7 @@ class Replica:
     def _has_work(self) -> bool:
         """Return whether an iteration is needed. Most replies of followers need none: a quorum had replied before."""
         return (
-            self._raft.has_ready(write=not self._writer.busy, apply=not self.apply_failure)
+            self._raft.has_ready(write=not self._writer.busy, apply=not self._failure)
             or self._proposals.waiting
             or self._last_leadership != self._get_leadership()
         )
@@ -792,6 +774,7 @@ class Replica:
             self._apply()
             self._is_behind = self._raft.applied_index < self._raft.announced_commit
             self._check_leadership()
+            self._note_condition()
         except Exception as error:
             self.fail(error)
             return
@@ -831,7 +814,7 @@ class Replica:
                 if self._application is not None:
                     self._continue_application(self._to_apply[0], math.inf)
                 self._to_apply.clear()
-                self._applied = AppliedEntries(ready.install_snapshot.index)
+                self.compaction.forget_applied(ready.install_snapshot)
                 self._received_blocks.clear()
                 self._fail_waiting(OutcomeUnknown())
                 self.hooks.install_snapshot(ready.install_snapshot)
@@ -843,7 +826,7 @@ class Replica:
                 self._reads.spawn(self._read_log(read))
 
     def _next_ready(self) -> Ready | None:
-        write, apply = not self._writer.busy, not (self._to_apply or self.apply_failure)
+        write, apply = not self._writer.busy, not (self._to_apply or self._failure)
         return self._raft.ready(write=write, apply=apply) if self._raft.has_ready(write=write, apply=apply) else None
 
     async def _read_log(self, read: LogRead) -> None:
@@ -921,7 +904,7 @@ class Replica:
     def _apply_entries(self, deadline: float) -> int | None:
         """Apply entries until `deadline`, and return the last applied index. None: the first entry needs another pass.
 
-        A pass never contains both recovered and new entries, so that `replaying` is the same for all of them. It also ends after
+        A pass never contains both recovered and new entries, so that `hooks.applied` can tell them apart. It also ends after
         an entry that took several passes, so that the reads that waited for it can run before the next one.
         """
         count, last = 0, None
@@ -937,7 +920,7 @@ class Replica:
                 break
             self._to_apply.popleft()
             count, last = count + 1, entry.index
-            if is_continued or last in (self._last_recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
+            if is_continued or last in (self.recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)
         return last
@@ -954,13 +937,13 @@ class Replica:
                 return self._continue_application(entry, deadline)
         elif self.is_leader and entry.term == self._raft.term:
             self._ready_term = entry.term
-        self._applied.add(0, len(entry.data))
+        self.compaction.record_applied(0, len(entry.data))
         return True
 
     def _may_be_old(self, entry: Entry) -> bool:
         """Return whether an entry may have been written before this server started."""
         is_catching_up = not self.is_leader and runtime.monotonic() - self._started_at < _CATCH_UP_SECONDS
-        return is_catching_up or entry.index <= self._last_recovered_index
+        return is_catching_up or entry.index <= self.recovered_index
 
     def _continue_application(self, entry: Entry, deadline: float) -> bool:
         """Begin or continue to execute the commands of an entry. Return whether it is finished."""
@@ -971,11 +954,7 @@ class Replica:
             if runtime.monotonic() >= deadline:
                 return False
         self._end_application()
-        self._applied.add(len(application.results), len(entry.data))
-        self._grown_bytes += len(entry.data)
-        if self._grown_bytes >= _GROWTH_STEP_BYTES:
-            self._grown_bytes = 0
-            self.hooks.log_grown()
+        self.compaction.record_applied(len(application.results), len(entry.data))
         self._proposals.applied(entry, application.results)
         return True
 
@@ -1008,15 +987,21 @@ class Replica:
 
         Others may be able to apply the entry, so this server continues to store the log, and to vote. It must not lead.
         """
-        self.apply_failure = (
-            f"log entry {entry.index} of term {entry.term} cannot be applied, this server returns only stale data. If other "
+        advice = (
+            f"log entry {entry.index} of term {entry.term} cannot be applied, the state of this server is frozen. If other "
             "servers have a leader, stop this one, move its data_dir away and start it again. Otherwise save its data with "
             '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data; '
             "that loses all writes from this entry on"
         )
+        current_at = runtime.monotonic()
+        if self._may_be_old(entry):
+            current_at -= _UNKNOWN_AGE_SECONDS
+        elif current_at < self._gap_end + _CATCH_UP_SECONDS:
+            current_at = self._gap_start
+        self._failure = _ApplyFailure(advice, current_at)
         self._log.critical(
             "failed to apply a log entry",
-            extra=fields(index=entry.index, term=entry.term, error=error, action=self.apply_failure),
+            extra=fields(index=entry.index, term=entry.term, error=error, action=advice),
             exc_info=error,
         )
         self._to_apply.clear()
@@ -1048,7 +1033,7 @@ class Replica:
     def _on_leadership_changed(self, previous: Leadership, current: Leadership) -> None:
         previous_role, previous_term, previous_leader = previous
         role, term, leader = current
-        self._had_leader = self._had_leader or leader is not None
+        self._had_leader, self._changed_at = self._had_leader or leader is not None, runtime.monotonic()
         if leader not in (None, previous_leader):
             self._metrics.raft_observer.record_new_leader()
         if previous_role is Role.LEADER and (role is not Role.LEADER or term != previous_term):
@@ -1084,8 +1069,6 @@ class Replica:
         self._log.info("cluster leadership lost")
         self._leading_reported = False
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
-        if self.space.is_full:
-            self._fire_all_watches()
         self.hooks.leadership_lost()
 
     def _is_committed(self, index: int, term: int) -> bool:
@@ -1143,7 +1126,7 @@ class Replica:
         if self._stopped:
             return
         self.space.on_full()
-        self._fire_all_watches()
+        self._note_condition()
         self._fail_waiting(OutcomeUnknown(f"{self.space.describe()}; the write may still take effect"))
         if self.is_leader:
             try:
@@ -1154,21 +1137,11 @@ class Replica:
         self._schedule()
 
     def _on_disk_hang(self) -> None:
+        self._note_condition()
         seconds = self._writer.hanging_seconds
-        self.has_outdated_readers |= seconds == HANG_SECONDS
-        if self.is_frozen and not self._stopped:
-            if self.has_outdated_readers:
-                # Not each second: this also ends the blocking queries that were forwarded to the leader.
-                self.has_outdated_readers = False
-                self._fire_all_watches()
-            if seconds % 60 == 10:
-                text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
-                self._log.warning(text, extra=fields(seconds=seconds))
-
-    def _fire_all_watches(self) -> None:
-        """End all blocking queries and invalidate all cached responses, because the state no longer follows the log."""
-        for _ in self._store.watches.fire_all():
-            pass
+        if seconds % 60 == 10 and not (self.is_leader or self._stopped):
+            text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
+            self._log.warning(text, extra=fields(seconds=seconds))
 
     def _on_disk_writable(self) -> None:
         if not self._stopped:

@@ -24,7 +24,8 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
-from .log_retention import LastSnapshot, StateSize, can_save_space, is_mostly_deleted
+from .condition import Condition
+from .log_retention import LastSnapshot, Situation, StateSize, decide_snapshot
 from .replica import MessageRefused, Replica
 
 _CHUNK_PAUSE: Final = 0.001
@@ -35,8 +36,6 @@ _RETRY_FACTOR: Final = 10
 """Pause after a failed snapshot, as a multiple of its duration. Each attempt may fill the disk again."""
 _LOW_SPACE_INTERVAL: Final = 60.0
 """Seconds between snapshots on an almost full disk. The estimate of the size misses deletions of prepared queries and others."""
-_RETRY_SHARE: Final = 0.8
-"""The pause ends early if the state fits now, and its share of the free space has fallen by this factor."""
 
 
 class SnapshotPolicy(msgspec.Struct, frozen=True):
@@ -64,6 +63,7 @@ class Snapshots:
         log: logging.Logger,
     ) -> None:
         self._replica = replica
+        self._compaction = replica.compaction
         self._store = store
         self._files = files
         self.policy = policy
@@ -78,7 +78,7 @@ class Snapshots:
         """Time of the next snapshot on an almost full disk, if the estimates give no reason for one."""
         self._failed_share = 0.0
         """Result of `_estimate_share` at the start of the last failed snapshot."""
-        self._peak_bytes = max(self._last.bytes, replica.unused_log_bytes)
+        self._peak_bytes = max(self._last.bytes, replica.compaction.unused_bytes)
         """Largest size of the state since space was last returned. Unused space of the log counts as deleted data."""
         self._must_shrink = False
         """Whether the files still have the space of deleted data that the newest snapshot lacks."""
@@ -90,7 +90,7 @@ class Snapshots:
         """Partial snapshot of a transfer whose connection was lost."""
         self._tasks = BackgroundTasks()
         replica.hooks.install_snapshot = self._start_install
-        replica.hooks.log_grown = self._record_peak
+        replica.compaction.on_grown = self._record_peak
         replica.space.estimate_snapshot = self._estimate_reserve
 
     def start(self) -> None:
@@ -114,9 +114,10 @@ class Snapshots:
                 self._discard_interrupted()
             if self._is_outdated():
                 continue
-            is_due = self._is_due_for_space() or self._is_due(now, checks_threshold=checks_threshold)
-            is_due = is_due or (self._replica.space.is_low and now >= self._refresh_at and self._replica.measure_log()[0] > 0)
-            if is_due and (now >= self._retry_at or self._estimate_share() < min(1.0, _RETRY_SHARE * self._failed_share)):
+            decision = decide_snapshot(self._describe_situation(now, checks_threshold=checks_threshold))
+            self._peak_bytes = decision.peak_bytes
+            self._must_shrink |= decision.must_shrink
+            if decision.is_due:
                 await self.take()
             elif snapshot is not None and snapshot.index <= self._replica.applied_index:
                 if self._needs_space():
@@ -126,8 +127,8 @@ class Snapshots:
 
     def _compact(self, snapshot: SnapshotMeta) -> None:
         was_compacted, needs_space = self._is_compacted, self._needs_space()
-        can_shrink = needs_space and self._replica.can_shrink_log(snapshot)
-        self._is_compacted = self._replica.compact(snapshot, 0 if can_shrink else self.policy.trailing, shrinks=needs_space)
+        can_shrink = needs_space and self._compaction.can_shrink(snapshot)
+        self._is_compacted = self._compaction.compact(snapshot, 0 if can_shrink else self.policy.trailing, shrinks=needs_space)
         if self._is_compacted and can_shrink:
             self._must_shrink = False
         if self._is_compacted and not was_compacted:
@@ -141,25 +142,6 @@ class Snapshots:
 
     def _needs_space(self) -> bool:
         return self._must_shrink or self._replica.space.is_low
-
-    def _is_due_for_space(self) -> bool:
-        """Notice deletions, and return whether only a new snapshot can return their space, or space that the disk lacks."""
-        replica = self._replica
-        if replica.is_unreplayed or replica.is_applying:
-            return False
-        self._record_peak()
-        size = self._estimate_bytes()
-        is_deleted = is_mostly_deleted(self._peak_bytes, size)
-        if not (is_deleted or replica.space.is_low):
-            return False
-        self._must_shrink |= is_deleted
-        commands, log_bytes = replica.measure_log()
-        if replica.snapshot is None or not replica.can_shrink_log(replica.snapshot):
-            log_bytes = max(log_bytes, replica.measure_log_file())
-        if commands and can_save_space(self._last.bytes + log_bytes, size):
-            return self._estimate_share() < 1
-        self._peak_bytes = size
-        return False
 
     def _record_peak(self) -> None:
         self._peak_bytes = max(self._peak_bytes, self._estimate_bytes())
@@ -176,18 +158,25 @@ class Snapshots:
         """Return the size of a new snapshot as a multiple of the space that it may use."""
         return self._estimate_bytes() / max(1, self._replica.space.snapshot_bytes)
 
-    def _is_due(self, now: float, *, checks_threshold: bool) -> bool:
-        commands, log_bytes = self._replica.measure_log()
-        if self.policy.threshold == 1 and commands and checks_threshold:
-            # A migration waits for a snapshot of the last entry, however large the state is.
-            return True
-        return commands > 0 and self._last.is_outdated(
-            self._measure_state(),
+    def _describe_situation(self, now: float, *, checks_threshold: bool) -> Situation:
+        replica = self._replica
+        commands, log_bytes = self._compaction.measure_log()
+        return Situation(
+            now=now,
+            last=self._last,
+            state=self._measure_state(),
+            is_state_complete=not (replica.condition.lacks_state or replica.is_applying),
+            peak_bytes=self._peak_bytes,
             commands=commands,
             log_bytes=log_bytes,
-            is_threshold_reached=checks_threshold and commands >= self.policy.threshold,
-            free_bytes=self._replica.space.spare_bytes,
-            now=now,
+            measure_reclaimable_bytes=self._compaction.measure_reclaimable_bytes,
+            threshold=self.policy.threshold if checks_threshold else None,
+            is_space_low=replica.space.is_low,
+            spare_bytes=replica.space.spare_bytes,
+            share=self._estimate_share(),
+            refresh_at=self._refresh_at,
+            retry_at=self._retry_at,
+            failed_share=self._failed_share,
         )
 
     def _measure_state(self) -> StateSize:
@@ -198,7 +187,7 @@ class Snapshots:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
         async with self._lock:
             await self._prepare_capture()
-            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
+            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.condition is Condition.CANNOT_APPLY:
                 return
             started, share = runtime.monotonic(), self._estimate_share()
             try:
@@ -232,7 +221,7 @@ class Snapshots:
         meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
         captured, drops = clock(), self._store.drops
         try:
-            expected_bytes = self._last.estimate_remaining_bytes(state) + self._replica.measure_log()[1]
+            expected_bytes = self._last.estimate_remaining_bytes(state) + self._compaction.measure_log()[1]
             if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
                 await asyncio.to_thread(self._files.remove_older, self._replica.snapshot)
             chunks = self._throttle(view.chunks(), drops)
@@ -298,7 +287,7 @@ class Snapshots:
         return _IncomingSnapshot(self, self._replica, receiver, header)
 
     def _require_no_installation(self) -> None:
-        if self._replica.stopped:
+        if self._replica.condition is Condition.STOPPED:
             raise SnapshotRefused("the server has stopped")
         if self._installation is not None and not self._installation.done():
             raise SnapshotRefused("another snapshot is being installed")

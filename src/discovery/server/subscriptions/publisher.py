@@ -256,7 +256,7 @@ class Publisher:
 
     def _is_cut_off(self) -> bool:
         replica = self._server.replica
-        return bool(replica.apply_failure) or replica.is_frozen or replica.last_contact() > CONTACT_SECONDS
+        return replica.condition.is_frozen or replica.last_contact() > CONTACT_SECONDS
 
     # --- Permissions ---
 

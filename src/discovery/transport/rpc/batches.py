@@ -16,7 +16,8 @@ from itertools import chain, repeat
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
@@ -42,9 +43,6 @@ _MAX_BATCHES_PER_CLIENT: Final = 256
 """Number of batches from one address that a server executes at the same time."""
 _REFUSAL_SECONDS: Final = 600.0
 """Time for which a server that does not know batches gets none. It may be replaced or upgraded."""
-_UNKNOWN_METHOD: Final = "rpc: can't find "
-_MALFORMED: Final = "batch with a malformed write: "
-_SEND_ALONE: Final = "rpc: send this read in a call of its own"
 
 DispatchMany = Callable[[Method[Any, Any], Sequence[Any]], Awaitable[Sequence[object]]]
 """Function that executes requests for one method concurrently. It returns the outcome of each: its reply or its exception."""
@@ -60,12 +58,13 @@ class BatchRequest(Record, frozen=True):
 class BatchReply(Record, frozen=True):
     """Encoded reply to each request, and the text of its error. One of the two is empty.
 
-    `statuses` has the `ReplyHeader.status` of each request, or is None if all have succeeded.
+    `statuses` and `kinds` have those fields of `ReplyHeader` for each request, or are None if all have succeeded.
     """
 
     bodies: list[bytes] = always(new_list)
     errors: list[str] = always(new_list)
     statuses: list[int] | None = None
+    kinds: list[str] | None = None
 
 
 BATCH: Final = Method("Internal.Batch", BatchRequest, BatchReply, write=True)
@@ -75,7 +74,7 @@ class SendAlone(RequestFailed):
     """Outcome of a read that a batch has not answered. It needs a call of its own."""
 
     def __init__(self) -> None:
-        super().__init__(_SEND_ALONE)
+        super().__init__("rpc: send this read in a call of its own", kind=ErrorKind.SEND_ALONE)
 
 
 def _count_value_bytes(outcome: object) -> int:
@@ -192,9 +191,10 @@ class BatchClient:
         except NoReply as error:
             return [error] * len(bodies)
         except RpcError as error:
-            if error.text.startswith(_UNKNOWN_METHOD):
+            if error.kind in (ErrorKind.UNKNOWN_METHOD, ErrorKind.METHOD_NOT_BATCHED):
                 self._refused_until[address] = now + _REFUSAL_SECONDS
-            return None if error.text.startswith((_UNKNOWN_METHOD, _MALFORMED)) else [error] * len(bodies)
+                return None
+            return None if error.kind is ErrorKind.MALFORMED_BATCH else [error] * len(bodies)
 
 
 def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) -> list[object]:
@@ -205,14 +205,17 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
     try:
         if not any(reply.errors):
             return go_msgpack.decode_each(reply.bodies, method.reply_type)
-        outcomes = zip(reply.bodies, reply.errors, chain(reply.statuses or (), repeat(0)), strict=False)
-        return [_decode_error(error, status, method) if error else decode(body) for body, error, status in outcomes]
+        statuses, kinds = chain(reply.statuses or (), repeat(0)), chain(reply.kinds or (), repeat(""))
+        return [
+            _convert_error(RpcError(text, status, kind), method) if text else decode(body)
+            for body, text, status, kind in zip(reply.bodies, reply.errors, statuses, kinds, strict=False)
+        ]
     except go_msgpack.DecodeError as error:
         raise RpcError(f"codec.decoder: {error}") from None
 
 
-def _decode_error(text: str, status: int, method: Method[Any, Any]) -> Exception:
-    return SendAlone() if text == _SEND_ALONE and not method.write else RpcError(text, status)
+def _convert_error(error: RpcError, method: Method[Any, Any]) -> Exception:
+    return SendAlone() if error.kind is ErrorKind.SEND_ALONE and not method.write else error
 
 
 # --- Server ----------------------------------------------------------------------------------------------------------
@@ -245,7 +248,9 @@ class BatchServer:
             return BatchReply(go_msgpack.encode_each(outcomes), [""] * len(outcomes))
         errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
         bodies = [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)]
-        return BatchReply(bodies, errors, list(map(get_client_status, outcomes)) if any(errors) else None)
+        if not any(errors):
+            return BatchReply(bodies, errors)
+        return BatchReply(bodies, errors, list(map(get_client_status, outcomes)), [get_kind(each).value for each in outcomes])
 
     async def _decode(self, method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
         """Decode the requests within the limits of single calls. Raises `RequestFailed`."""
@@ -257,7 +262,7 @@ class BatchServer:
                     requests = await run_in_steps(_decode_in_steps(method, bodies))
             go_msgpack.check_untyped(requests)
         except go_msgpack.DecodeError as error:
-            raise RequestFailed(f"{_MALFORMED}{error}") from None
+            raise RequestFailed(f"batch with a malformed write: {error}", kind=ErrorKind.MALFORMED_BATCH) from None
         return requests
 
 
@@ -294,7 +299,7 @@ def _describe_error(error: Exception, method: str) -> str:
 def _check_batch(request: BatchRequest, method: Method[Any, Any] | None) -> Method[Any, Any]:
     """Return the method of a batch. Raises `RequestFailed` if no agent would send this batch."""
     if method is None or not method.batched:
-        raise RequestFailed(f"{_UNKNOWN_METHOD}method {request.method[:64]} for batches")
+        raise RequestFailed(f"rpc: can't find method {request.method[:64]} for batches", kind=ErrorKind.METHOD_NOT_BATCHED)
     count, size = len(request.bodies), sum(map(len, request.bodies))
     if not 0 < count <= MAX_WRITES or size > MAX_BYTES:
         raise RequestFailed(f"batch of {count} writes and {size} bytes, expected 1 to {MAX_WRITES} and at most {MAX_BYTES} bytes")

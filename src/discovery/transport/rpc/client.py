@@ -16,11 +16,13 @@ from typing import Any, Final, Generic
 
 import msgspec
 
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import is_from_consul, read_kind
 from discovery.model.errors import RequestFailed, is_client_status
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
 from discovery.model.query import is_blocking
 from discovery.model.requests import QueryMeta, QueryOptions
-from discovery.tasks import cancel_task, load_module, start_task
+from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
@@ -49,16 +51,21 @@ _MAX_IDLE_SECONDS: Final = 120.0
 
 
 class RpcError(Exception):
-    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0."""
+    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0.
 
-    def __init__(self, text: str, status: int = 0) -> None:
+    `sent_kind` is the name of its kind in the reply. Consul and release 0.3.0 send none.
+    """
+
+    def __init__(self, text: str, status: int = 0, sent_kind: str = "") -> None:
         super().__init__(text)
         self.status = status if is_client_status(status) else 0
         self.text = text
+        self.sent_kind = sent_kind
+        self.kind = read_kind(sent_kind, text, status)
 
     def copy(self) -> "RpcError":
         """Return an equal error without a traceback, which would refer to the object that stores the error."""
-        return RpcError(self.text, self.status)
+        return RpcError(self.text, self.status, self.sent_kind)
 
 
 class NoReply(Exception):
@@ -86,6 +93,8 @@ class _Dial:
         self.callers = 0
         self.is_overtaken = False
         """Whether an attempt at another server has succeeded meanwhile."""
+        self.abort_reason = ""
+        """Why `RpcPool.disconnect` has ended the attempt."""
 
 
 class RpcPool:
@@ -108,6 +117,16 @@ class RpcPool:
         """Methods and requests that wait for memory. An equal one waits at once, so that the server executes it only once."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
+        self.writes: Counter[str] = Counter()
+        """Number of writes and batches in progress, by address."""
+        self.on_write: Callable[[str], None] = lambda address: None
+        """Called when one of them begins (`silent_servers`)."""
+        self.tasks = BackgroundTasks()
+        """Tasks that end with the pool."""
+
+    @property
+    def connect_seconds(self) -> float:
+        return self._dialer.connect_seconds
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request, timeout: float | None = None) -> Reply:
         """Call a method of the server at `ip:port`, and return the decoded reply.
@@ -159,6 +178,9 @@ class RpcPool:
     ) -> Reply:
         """Work like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `LimitReached`."""
         connection = self._connections.get(address)
+        if method.write:
+            self.writes[address] += 1
+            self.on_write(address)
         try:
             async with asyncio.timeout(timeout):
                 connection = connection or await self._connect(address)
@@ -170,6 +192,11 @@ class RpcPool:
         except TimeoutError as error:
             sent = connection is not None
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
+        finally:
+            if method.write:
+                self.writes[address] -= 1
+                if not self.writes[address]:
+                    del self.writes[address]
         if len(reply) > _SHORT_REPLY_BYTES and (backlog := caller_backlog.get()) is not None:
             backlog.count_forwarded(len(reply))
         try:
@@ -198,7 +225,7 @@ class RpcPool:
                     await connection.call(next(self._sequence_numbers), _OWN_METHOD, msgpack_rpc.EMPTY_BODY)
                     connection.is_consul = False
                 except RpcError as error:
-                    connection.is_consul = error.text.startswith(f"rpc: can't find method {_OWN_METHOD}")
+                    connection.is_consul = is_from_consul(error.text, _OWN_METHOD)
                 except NoReply as error:
                     raise NoReply(error.address, sent=False, reason=error.reason) from None
             return connection.is_consul
@@ -212,14 +239,14 @@ class RpcPool:
             try:
                 reply = await consul_servers.CALLS[method](send, request)
             except RpcError as error:
-                if not consul_servers.is_unknown_kind(method, error.text):
+                if error.kind is not ErrorKind.UNKNOWN_ENTRY_KIND or method not in consul_servers.ENTRY_READS:
                     raise
                 reply = await consul_servers.read_unknown_kind(request)
             return await asyncio.to_thread(consul_forms.to_record, reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
         except RequestFailed as error:
-            raise RpcError(error.text, error.status) from None
+            raise RpcError(error.text, error.status, error.kind) from None
 
     async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
         """Transfer the leadership in the datacenter of this server. Consul's request cannot name another one."""
@@ -232,11 +259,18 @@ class RpcPool:
         except protobuf.InvalidMessage as error:
             raise RpcError(f"invalid reply: {error}") from error
 
-    def disconnect(self, address: str) -> None:
-        """Close the connection to a server that has failed, so that its calls fail at once."""
+    def disconnect(self, address: str, reason: str = "") -> None:
+        """Close the connection to a server that has failed, so that its calls fail at once.
+
+        With a `reason`, the errors have that text, and the calls that still wait for the connection fail too.
+        """
         connection = self._connections.pop(address, None)
         if connection is not None:
+            connection.abort_reason = reason
             connection.transport.abort()
+        if reason and (dial := self._dials.pop(address, None)):
+            dial.abort_reason = reason
+            cancel_task(dial.task)
 
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""
@@ -251,6 +285,7 @@ class RpcPool:
             connection.close()
             connection.transport.abort()
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
+        await self.tasks.cancel_all()
 
     async def _connect(self, address: str) -> "ServerConnection":
         """Return a new connection. Share the attempt if another caller is connecting to this server."""
@@ -268,6 +303,8 @@ class RpcPool:
         except asyncio.CancelledError:
             if self._closed:
                 raise NoReply(address, sent=False, reason="the pool is closed") from None
+            if dial.abort_reason and (caller := asyncio.current_task()) and not caller.cancelling():
+                raise NoReply(address, sent=False, reason=dial.abort_reason) from None
             raise
         finally:
             dial.callers -= 1
@@ -358,7 +395,7 @@ class ReplyReader(Generic[Reply]):
             message = self._messages.popleft()
             header = msgpack_rpc.read_reply_header(message.header)
             if header.error:
-                raise RpcError(header.error, header.status)
+                raise RpcError(header.error, header.status, header.kind)
             return go_msgpack.decode(message.body, self._reply_type)
         except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
             raise RpcError(f"codec.decoder: {error}") from error
@@ -383,9 +420,11 @@ class ServerConnection(MultiplexedConnection):
         self.is_consul: bool | None = None
         """Whether the server is Consul. None: no call has needed to know it."""
         self.identifying = asyncio.Lock()
-        self.subscription_refusal = ""
+        self.subscription_refusal: RpcError | None = None
         """Error with which the server has shown that it has no subscriptions."""
         self.received_bytes = 0
+        self.abort_reason = ""
+        """Why this agent has ended the connection."""
         self._readers: dict[int, ReplyReader[Any]] = {}
         self._max_reply = max_reply
         self._on_unusable = on_unusable
@@ -456,7 +495,7 @@ class ServerConnection(MultiplexedConnection):
             raise self._abort(f"expected reply {number}, got {header.seq}")
         if header.error:
             self._end_stream(stream_id)
-            raise RpcError(header.error, header.status)
+            raise RpcError(header.error, header.status, header.kind)
         if stream_id in self._streams:
             self._reuse_stream(stream_id)
         return message.body
@@ -542,7 +581,7 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason, sent = (str(exc) if exc else "EOF") + self._refusal_hint, True
+        reason, sent = self.abort_reason or (str(exc) if exc else "EOF") + self._refusal_hint, True
         if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
             # In TLS 1.3, the client sends before the server has checked its certificate (RFC 8446, section 4.4.2.4).

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import find_kind
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.requests import QueryMeta
 from discovery.model.service_rules import format_errors
@@ -24,8 +26,6 @@ Send: TypeAlias = Callable[[str, object], Awaitable[bytes | memoryview]]
 
 _DEFAULT_WAIT_NANOSECONDS: Final = 300 * 10**9
 _MAX_WAIT_NANOSECONDS: Final = 600 * 10**9
-_NO_MESH: Final = "Connect must be enabled"
-_UNKNOWN_KIND: Final = "invalid config entry kind"
 _UNNAMED_SERVICE: Final = "~"
 """Name that no rule is expected to have, so that only a rule for all services gives access to it."""
 _REPLICATION_RULES: Final = 'service_prefix "" { policy = "read" intentions = "read" }'
@@ -35,12 +35,12 @@ async def _call(name: str, send: Send, request: Document) -> Document:
     return await asyncio.to_thread(forms.read_document, await send(name, forms.to_go(request)))
 
 
-async def _attempt(call: Awaitable[T], *refusals: str) -> T | None:
-    """Return the result of a call, or None if the server's error contains one of these texts."""
+async def _attempt(call: Awaitable[T], kind: ErrorKind) -> T | None:
+    """Return the result of a call, or None if the server's error has this kind."""
     try:
         return await call
     except Exception as error:
-        if any(text in str(error) for text in refusals):
+        if find_kind(str(error)) is kind:
             return None
         raise
 
@@ -49,7 +49,7 @@ async def _require_known_fields(send: Send, request: Document, entry: Document) 
     """Refuse intentions with a field that the server would drop."""
     query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
     for field, kind in consul_intentions.find_newer_fields(entry).items():
-        if await _attempt(send("ConfigEntry.List", {**query, "Kind": kind}), _UNKNOWN_KIND) is None:
+        if await _attempt(send("ConfigEntry.List", {**query, "Kind": kind}), ErrorKind.UNKNOWN_ENTRY_KIND) is None:
             raise InvalidRequest(f"Consul's servers may ignore {field} in intentions: remove it, or migrate these servers first")
 
 
@@ -60,7 +60,7 @@ async def _apply_intention(send: Send, request: Document) -> str:
     await _require_known_fields(send, request, intention)
     call = send("Intention.Apply", forms.to_go(request))
     if operation == "upsert" or (operation == "delete" and intention.get("DestinationName") and not intention["ID"]):
-        reply = await _attempt(call, "Invalid Intention operation", "Intention lookup failed", "non-existent intention")
+        reply = await _attempt(call, ErrorKind.NEEDS_INTENTION_ID)
         if reply is None:
             await _apply_by_id(send, request)
         return ""
@@ -161,7 +161,7 @@ async def _read_mesh_configuration(send: Send, request: Document) -> Document:
     waited = request["MinQueryIndex"]
     changed = await _wait_for_change(send, request) if waited else 0
     # In this order, because an upgrade of Consul moves the intentions into the entries.
-    intentions = await _attempt(_call("Intention.List", send, query), _NO_MESH)
+    intentions = await _attempt(_call("Intention.List", send, query), ErrorKind.MESH_DISABLED)
     entries = await asyncio.to_thread(_read_all_entries, await _request_entries(send, query))
     await _require_full_view(send, query, entries)
     if intentions is None or intentions.get("DataOrigin") == consul_intentions.ENTRY_ORIGIN:
@@ -179,7 +179,7 @@ async def _wait_for_change(send: Send, request: Document) -> int:
     """Wait for a change of the entries or the intentions, and return the index of the first reply."""
     # The slower query runs until its wait time ends, because Consul logs an error for each call that is cancelled.
     entries = start_task(_request_entries(send, request), expected=(Exception,))
-    intentions = start_task(_attempt(send("Intention.List", request), _NO_MESH), expected=(Exception,))
+    intentions = start_task(_attempt(send("Intention.List", request), ErrorKind.MESH_DISABLED), expected=(Exception,))
     await asyncio.wait([entries, intentions], return_when=asyncio.FIRST_COMPLETED)
     if intentions.done() and (body := intentions.result()) is not None:
         return (await asyncio.to_thread(go_msgpack.decode, body, QueryMeta)).index
@@ -206,27 +206,28 @@ async def _require_full_view(send: Send, query: Document, *replies: Document) ->
 
     async def read_service() -> bool:
         await send("ConfigEntry.Get", {**query, "Kind": "service-defaults", "Name": _UNNAMED_SERVICE})
-        await _attempt(send("Intention.Match", {**query, "Match": match}), _NO_MESH)
+        await _attempt(send("Intention.Match", {**query, "Match": match}), ErrorKind.MESH_DISABLED)
         return True
 
-    if any(reply.get("ResultsFilteredByACLs") for reply in replies) or not await _attempt(read_service(), "Permission denied"):
+    is_filtered = any(reply.get("ResultsFilteredByACLs") for reply in replies)
+    if is_filtered or not await _attempt(read_service(), ErrorKind.PERMISSION_DENIED):
         raise RequestFailed(
             f"Permission denied: Consul hides entries or intentions from the replication token: give it {_REPLICATION_RULES}"
-            ' and operator = "write"'
+            ' and operator = "write"',
+            kind=ErrorKind.PERMISSION_DENIED,
         )
 
 
 async def _refuse(name: str, _send: Send, _request: Document) -> NoReturn:
     """Raise the error that Consul would return, and log each time."""
-    raise RequestFailed(f"rpc: can't find method {name}")
+    raise RequestFailed(f"rpc: can't find method {name}", kind=ErrorKind.UNKNOWN_METHOD)
 
 
 # --- Kinds that a server lacks ---
 
 
-def is_unknown_kind(method: str, error_text: str) -> bool:
-    """Return whether a read has failed because the server's release lacks the kind of entry, such as `mesh` in 1.8."""
-    return method in ("ConfigEntry.Get", "ConfigEntry.List") and _UNKNOWN_KIND in error_text
+ENTRY_READS: Final = ("ConfigEntry.Get", "ConfigEntry.List")
+"""Methods that fail if the server's release lacks the kind of entry, such as `mesh` in 1.8."""
 
 
 async def read_unknown_kind(request: Document) -> Document:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from discovery.model.delegate import ArchiveSink
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.query import is_blocking
@@ -23,7 +24,7 @@ from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
-from .forwarder import ServerList, compute_timeout, parse_error
+from .forwarder import ServerList, compute_timeout, convert_error, watch_silent_servers
 from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")
@@ -114,16 +115,22 @@ class DatacenterForwarder:
             try:
                 return await call(address)
             except RpcError as error:
-                parsed = parse_error(error.text, error.status)
-                # `NoLeader` would make callers wait for a leader of the local datacenter.
-                raise RemoteError(error.text) if isinstance(parsed, NoLeader) else parsed from None
+                if error.kind is ErrorKind.NO_LEADER:
+                    # The class `NoLeader` would make this server wait for a leader of its own datacenter.
+                    raise RemoteError(error.text, kind=error.kind) from None
+                raise convert_error(error) from None
             except NoReply as error:
                 if error.sent and not repeatable:
                     raise OutcomeUnknown(f"rpc error making call: {error}") from None
                 route.servers.demote(address)
                 tried.add(address)
                 if route.servers.first() in tried:
-                    raise RequestFailed(f"rpc error getting client: {error}") from None
+                    kind = ErrorKind.NO_LEADER if isinstance(error, _Leaderless) else ErrorKind.SERVER_UNREACHABLE
+                    raise RequestFailed(f"rpc error getting client: {error}", kind=kind) from None
+
+
+class _Leaderless(NoReply):
+    """Call that was not sent, because the server is known to have no leader."""
 
 
 class _Route:
@@ -133,6 +140,7 @@ class _Route:
         self.dialer = dialer
         self.pool = RpcPool(dialer)
         self.servers = ServerList(rng)
+        watch_silent_servers(self.pool, self.servers, datacenter, self.servers.demote)
         self._round_trip_seconds = 0.0
         """Duration of the fastest call. 0 before the first reply."""
         self._probe_request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
@@ -158,12 +166,12 @@ class _Route:
         kind = str(method), getattr(request, "allow_stale", False)
         self._require_response(address, max_silence_seconds)
         if address in self._leaderless and kind in self._failed_without_leader:
-            raise NoReply(address, sent=False, reason=NoLeader().text)
+            raise _Leaderless(address, sent=False, reason=NoLeader().text)
         call = self._send(address, method, request, compute_timeout(request))
         try:
             return await (call if method.write or is_blocking(request) else self._watch(address, call, max_silence_seconds))
         except RpcError as error:
-            if isinstance(parse_error(error.text, error.status), NoLeader):
+            if error.kind is ErrorKind.NO_LEADER:
                 self._failed_without_leader.add(kind)
                 self._start_probes()
             raise

@@ -17,11 +17,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import (
     CertificateRateExceeded,
     DiscoveryError,
     InvalidRequest,
-    Moved,
     NoLeader,
     NoServers,
     NotFound,
@@ -49,6 +49,7 @@ from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
+from .silent_servers import SilentServers
 from .subscriptions import HEARTBEAT_SECONDS, SubscriptionClient
 
 T = TypeVar("T")
@@ -63,8 +64,6 @@ MOVE_SECONDS = 300.0
 """Age from which a subscription moves to the server of the other requests, so that a restarted server gets its share."""
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
-_NOT_FOUND_TEXTS: Final = ("Query not found", "Intention not found")
-_REFUSALS: Final = ("Permission denied", "ACL not found")
 log = logging.getLogger(__name__)
 
 REFRESH_SECONDS: Final = 1.0
@@ -161,6 +160,25 @@ class ServerList:
         self._rng.shuffle(self._addresses)
 
 
+def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
+    """End the writes at a silent server of `datacenter` when one of the other `servers` names another leader."""
+    request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
+    failures = 0
+
+    async def find_leader(silent: str) -> str:
+        nonlocal failures
+        leader = ""
+        # Only one server is asked at a time, because each agent of the datacenter may do so, and needs a connection for it.
+        if others := [each for each in servers.in_order() if each != silent]:
+            with suppress(RpcError, NoReply):
+                timeout = REFRESH_SECONDS + 2 * pool.connect_seconds
+                leader = await pool.call(others[failures % len(others)], STATUS_LEADER, request, timeout)
+        failures += not leader
+        return leader
+
+    pool.on_write = SilentServers(pool, find_leader, on_given_up).watch
+
+
 class _StaleWatchers:
     """Stale blocking queries, which would wait without an error at a server that is silent or cut off from the others.
 
@@ -205,7 +223,7 @@ class _StaleWatchers:
         try:
             await self._subscriptions.require_heartbeats(address, lambda: bool(self._callbacks[address]))
         except RpcError as error:
-            return isinstance(parse_error(error.text, error.status), NoLeader)
+            return error.kind is ErrorKind.NO_LEADER
         except NoReply:
             return True
         return False
@@ -265,15 +283,19 @@ class Forwarder(_Sender):
         self._leader = LeaderLookup(pool, servers, datacenter)
         self._subscriptions = SubscriptionClient(pool)
         self._stale_watchers = _StaleWatchers(self._subscriptions, servers, rng)
+        watch_silent_servers(pool, servers, datacenter, self._avoid)
 
     async def close(self) -> None:
         await self._stale_watchers.tasks.cancel_all()
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
+        self._avoid(address)
+        self._pool.disconnect(address)
+
+    def _avoid(self, address: str) -> None:
         self._servers.demote(address)
         self._leader.forget(address)
-        self._pool.disconnect(address)
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._call_within(self._hold_time, method, request)
@@ -375,9 +397,9 @@ class Forwarder(_Sender):
             except RpcError as error:
                 if error.status == ViewInvalid.status:
                     raise ViewInvalid(error.text) from None
-                if isinstance(parse_error(error.text, error.status), NoLeader | RequestLimitExceeded):
+                if isinstance(convert_error(error), NoLeader | RequestLimitExceeded):
                     self._servers.demote(address)
-                raise parse_error(error.text, error.status) from None
+                raise convert_error(error) from None
             except NoReply as error:
                 self._servers.demote(address)
                 raise RequestFailed(f"rpc error getting client: {error}") from None
@@ -432,15 +454,25 @@ def _limit_wait(request: Any) -> Any:
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
     """Return the error for the caller, or `_Retry` if the request may be sent again."""
     if isinstance(error, RpcError):
-        parsed = parse_error(error.text, error.status)
-        return _Retry(RemoteError(error.text), pause=True) if isinstance(parsed, NoLeader) else parsed
+        if error.kind is ErrorKind.NO_LEADER:
+            return _Retry(RemoteError(error.text, kind=error.kind), pause=True)
+        return convert_error(error)
     if method.write and error.sent:
         return OutcomeUnknown(f"rpc error making call: {error}")
     return _Retry(RequestFailed(f"rpc error getting client: {error}"), pause=False)
 
 
 class LeaderForwarder(_Sender):
-    """Forwards the requests of a follower to the leader."""
+    """Forwards the requests of a follower to the leader. `get_leader` returns the address of the leader that it knows."""
+
+    def __init__(self, pool: RpcPool, *, datacenter: str, get_leader: Callable[[], str] = lambda: "") -> None:
+        super().__init__(pool, datacenter=datacenter)
+
+        async def find_leader(_silent: str) -> str:
+            return get_leader()
+
+        silent_servers = SilentServers(pool, find_leader)
+        pool.on_write = lambda address: silent_servers.watch(address, is_leader=address == get_leader())
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a method on the leader at `ip:port`. Raises `DiscoveryError`."""
@@ -486,24 +518,20 @@ def compute_timeout(request: Any) -> float:
     return _CALL_TIMEOUT_SECONDS
 
 
-def parse_error(text: str, status: int = 0) -> DiscoveryError:
-    """Return the error that a server returned as text. Each server that forwarded it may have added a prefix.
-
-    `status` is that of `RpcError`.
-    """
-    if status in (InvalidRequest.status, Moved.status):
-        # The text may quote the request, so its words must not decide.
-        return RemoteError(text, status=status)
-    for not_found_text in _NOT_FOUND_TEXTS:
-        if text.endswith(not_found_text):
-            return NotFound(not_found_text)
-    if "No cluster leader" in text:
-        return NoLeader()
-    if text.endswith(str(CertificateRateExceeded())):
-        return CertificateRateExceeded()
-    if "rate limit exceeded" in text:
-        return RequestLimitExceeded(needs_leader="by the leader" in text)
-    return RemoteError(text, status=403 if any(refusal in text for refusal in _REFUSALS) else status or None)
+def convert_error(error: RpcError) -> DiscoveryError:
+    """Return the error for the caller. It has the kind that the server has reported."""
+    match error.kind:
+        case ErrorKind.QUERY_NOT_FOUND:
+            return NotFound("Query not found", kind=error.kind)
+        case ErrorKind.INTENTION_NOT_FOUND:
+            return NotFound("Intention not found", kind=error.kind)
+        case ErrorKind.NO_LEADER:
+            return NoLeader()
+        case ErrorKind.CERTIFICATE_LIMIT:
+            return CertificateRateExceeded()
+        case ErrorKind.REQUEST_LIMIT | ErrorKind.LEADER_REQUEST_LIMIT:
+            return RequestLimitExceeded(needs_leader=error.kind is ErrorKind.LEADER_REQUEST_LIMIT)
+    return RemoteError(error.text, status=error.status or None, kind=error.kind)
 
 
 async def as_discovery_errors(call: Awaitable[T]) -> T:
@@ -511,6 +539,6 @@ async def as_discovery_errors(call: Awaitable[T]) -> T:
     try:
         return await call
     except RpcError as error:
-        raise parse_error(error.text, error.status) from None
+        raise convert_error(error) from None
     except NoReply as error:
         raise RequestFailed(f"rpc error getting client: {error}") from None

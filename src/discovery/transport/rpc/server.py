@@ -13,7 +13,8 @@ from contextlib import aclosing, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple, Protocol
 
-from discovery.model.errors import DiscoveryError, get_client_status
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
 from discovery.model.methods import Method
 from discovery.tasks import OrderedSet, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
 from discovery.tasks.response_memory import Share, response_share
@@ -210,20 +211,20 @@ class RpcServer:
         name = header.service_method
         if header.format > msgpack_rpc.FORMAT:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, refusal))
+            output.write(_encode_error(header, RequestFailed(refusal)))
             return False
         try:
             if self._admit is not None:
                 await self._admit(name, header.cluster_id)
         except DiscoveryError as error:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error), get_client_status(error)))
+            output.write(_encode_error(header, error))
             return True
         method, body = self._methods.get(name), bytes(message.body)
         translation = self._translations.get(name)
         if translation is not None and method is not None and not await _has_consul_form(translation, body):
             translation = None
         if method is None and translation is None:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, self._describe_unknown(name)))
+            output.write(_encode_error(header, RequestFailed(self._describe_unknown(name), kind=ErrorKind.UNKNOWN_METHOD)))
             return False
 
         def dispatch(method: Method[Any, Any], request: Any) -> Awaitable[object]:
@@ -251,16 +252,16 @@ class RpcServer:
                         output.write(chunk if part_count else msgpack_rpc.encode_reply(header.seq, name, chunk))
                         part_count += 1
         except go_msgpack.DecodeError as error:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
+            output.write(_encode_error(header, RequestFailed(f"codec.decoder: {error}")))
             return False
         except DiscoveryError as error:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error), get_client_status(error)))
+            output.write(_encode_error(header, error))
         except Exception as error:
             log.exception("RPC method failed with an internal error", extra=fields(method=name))
             if part_count:
                 # The client cannot use the rest of the stream after an incomplete reply.
                 return False
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error) or type(error).__name__))
+            output.write(_encode_error(header, error))
         finally:
             share.close()
             self.blocking_streams.pop(output, None)
@@ -285,6 +286,13 @@ class RpcServer:
         if not dot:
             return f"rpc: service/method request ill-formed: {name}"
         return f"rpc: can't find {'method' if service in self._services else 'service'} {name}"
+
+
+def _encode_error(header: msgpack_rpc.RequestHeader, error: Exception) -> bytes:
+    text = str(error) or type(error).__name__
+    return msgpack_rpc.encode_error_reply(
+        header.seq, header.service_method, text, get_client_status(error), get_kind(error).value
+    )
 
 
 async def _has_consul_form(translation: Translation, body: bytes) -> bool:

@@ -54,7 +54,7 @@ async def call_without_certificate(
             message = await connection.reply
         header = msgpack_rpc.read_reply_header(message.header)
         if header.error:
-            raise RpcError(header.error)
+            raise RpcError(header.error, header.status, header.kind)
         return go_msgpack.decode(bytes(message.body), method.reply_type)
     except (OSError, msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
         raise NoReply(address, sent=True, reason=str(error) or f"no reply within {timeout:g} s") from error

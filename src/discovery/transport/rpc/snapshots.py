@@ -13,7 +13,8 @@ from collections.abc import AsyncIterable, AsyncIterator
 from typing import Final, Protocol
 
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status, get_kind
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import QueryMeta
@@ -46,8 +47,6 @@ _KEEPALIVE: Final = b"\xc0"
 _KEEPALIVE_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 2.0
 """Time for which the rest of a refused archive is read, so that the client can receive the reply."""
-_ARCHIVE_ERRORS: Final = ("failed to read snapshot", "failed to decode snapshot", "failed checking integrity of snapshot")
-"""Errors about the archive itself. They have the same text through every agent, without the prefix of forwarded calls."""
 _SAVE, _RESTORE = range(2)
 
 
@@ -69,7 +68,8 @@ class SnapshotReply(QueryMeta, frozen=True, kw_only=True):
 
     error: str = always(str)
     status: int = 0
-    """As in `msgpack_rpc.ReplyHeader`."""
+    kind: str = ""
+    """These two are as in `msgpack_rpc.ReplyHeader`."""
 
 
 class SnapshotDelegate(Protocol):
@@ -172,10 +172,10 @@ async def _read_reply(connection: "_ClientConnection", address: str, timeout: fl
         raise NoReply(address, sent=True, reason=f"no data within {timeout:g} s") from None
     except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
         raise RpcError(f"failed to decode response: {error}") from error
-    if reply.error.startswith(_ARCHIVE_ERRORS):
-        raise InvalidRequest(reply.error)
     if reply.error:
-        raise RpcError(reply.error, reply.status)
+        failure = RpcError(reply.error, reply.status, reply.kind)
+        # An error about the archive has the same text through every agent, without the prefix of forwarded calls.
+        raise InvalidRequest(failure.text, kind=failure.kind) if failure.kind is ErrorKind.INVALID_ARCHIVE else failure
     connection.unread(received[end:])
     return reply
 
@@ -300,7 +300,7 @@ class _ServerConnection(_StreamConnection):
             try:
                 data = self._read_request()
             except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
-                self._refuse(f"failed to decode request: {error}")
+                self._refuse(RequestFailed(f"failed to decode request: {error}"))
         if data and self._request is not None:
             super().data_received(data)
 
@@ -350,24 +350,25 @@ class _ServerConnection(_StreamConnection):
             else:
                 raise RequestFailed(f"unrecognized snapshot op: {request.op}")
         except (DiscoveryError, ConnectionError) as failure:
-            self._refuse(describe_error(failure), get_client_status(failure))
+            self._refuse(failure)
         except Exception as failure:
             log.exception("snapshot request failed with an internal error", extra=fields(peer=self.peer))
-            self._refuse(str(failure) or type(failure).__name__)
+            self._refuse(failure)
         else:
             self.transport.close()
 
     async def start(self, meta: QueryMeta) -> None:
         self._reply(meta)
 
-    def _reply(self, meta: QueryMeta, error: str = "", status: int = 0) -> None:
+    def _reply(self, meta: QueryMeta, error: Exception | None = None) -> None:
         reply = SnapshotReply(
             index=meta.index,
             last_contact=meta.last_contact,
             known_leader=meta.known_leader,
             consistency_level=meta.consistency_level,
-            error=error,
-            status=status,
+            error="" if error is None else describe_error(error),
+            status=get_client_status(error),
+            kind="" if error is None else get_kind(error).value,
         )
         self._has_replied = True
         self._queue.clear()
@@ -375,12 +376,12 @@ class _ServerConnection(_StreamConnection):
             self.transport.write(go_msgpack.encode(reply))
             self.transport.resume_reading()
 
-    def _refuse(self, error: str, status: int = 0) -> None:
+    def _refuse(self, error: Exception) -> None:
         if self._has_replied:
-            log.warning("snapshot was not sent completely", extra=fields(peer=self.peer, error=error))
+            log.warning("snapshot was not sent completely", extra=fields(peer=self.peer, error=describe_error(error)))
             self.transport.abort()
             return
-        self._reply(QueryMeta(), error, status)
+        self._reply(QueryMeta(), error)
         if self._peer_has_ended or self.closing:
             self.transport.close()
             return

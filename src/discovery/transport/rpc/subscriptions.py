@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode
 from discovery.model.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
@@ -62,8 +63,8 @@ class _Heartbeat:
                         reader.wake()
         except (RpcError, NoReply) as error:
             self.error = error.copy()
-            if isinstance(error, RpcError) and "can't find method" in error.text:
-                connection.subscription_refusal = error.text
+            if isinstance(error, RpcError) and error.kind is ErrorKind.UNKNOWN_METHOD:
+                connection.subscription_refusal = error.copy()
             self.started.set()
             for reader in self.readers:
                 reader.fail(self.error)
@@ -127,7 +128,7 @@ class SubscriptionClient:
         """Provide the heartbeat of a server after its first reply. Raises `RpcError` and `NoReply`."""
         connection = await self._pool.get_connection(address)
         if connection.subscription_refusal:
-            raise RpcError(connection.subscription_refusal)
+            raise connection.subscription_refusal.copy()
         heartbeat = self._heartbeats.get(connection)
         if heartbeat is None or heartbeat.error:
             heartbeat = self._heartbeats[connection] = _Heartbeat(connection)

@@ -16,7 +16,7 @@ from discovery.features.history.reading import reader, selection
 from discovery.features.history.records import CATALOG, CHECKS, KV, CatalogRow, CheckRow, Gap, KeyRow, Reason, Row
 from discovery.features.history.schema import GAPS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 
 ALL_NODES: Final = 'node_prefix "" { policy = "read" }'
 WEB: Final = 'service "web" { policy = "read" }'
@@ -204,3 +204,27 @@ async def test_gaps_are_shown_to_readers_of_their_tables(rig: Rig, rule: str, ex
     assert await rig.list_pages(GAPS, identify(rule), "Reason") == [expected]
     assert await rig.list_pages(GAPS, field="Reason", since=2, until=2) == [["agent_down"]]
     assert await rig.list_pages(GAPS, field="Reason", since=7) == [["disk_full"]]
+
+
+@pytest.mark.parametrize("omits_values", [False, True])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        *("value = x'39'", "value = NULL", "value = 5", "flags = '1'", "flags = x'ff'", "state_index = 6", "action = 'deleted'"),
+        *("key = 'config/b'", "time = 7", "clock_offset = 1", "author_agent = CAST(x'ff' AS TEXT)", "author_accessor = 'a'"),
+    ],
+)
+async def test_page_ends_before_a_damaged_version(rig: Rig, damage: str, omits_values: bool) -> None:
+    await rig.add(KV, *(version(index, "config/a", b"1") for index in (1, 2, 3)))
+    await rig.execute(f"UPDATE kv SET {damage} WHERE state_index = 2")
+    reply = await rig.read(KV, omits_values=omits_values)
+    assert [row["Index"] for row in msgspec.json.decode(reply.rows)] == [3]
+    assert reply.more
+    with pytest.raises(RequestFailed, match=r"a version of the key 'config/.' is damaged in the history of s\.1"):
+        await rig.read(KV, cursor=reply.cursor, omits_values=omits_values)
+
+
+async def test_damaged_version_concerns_only_those_who_may_read_it(rig: Rig) -> None:
+    await rig.add(KV, version(1, "config/a"), version(2, "config/hidden"))
+    await rig.execute("UPDATE kv SET value = x'39' WHERE state_index = 2")
+    assert await rig.list_pages(KV, identify('key "config/a" { policy = "read" }')) == [[1]]

@@ -90,6 +90,18 @@ def test_stream_of_an_unusable_proxy_is_refused(mesh: Mesh, proxy_id: str, error
     assert_refused(mesh.agent, proxy_id, MANAGEMENT_TOKEN, error)
 
 
+def test_missing_prepared_query_delays_no_removal_of_a_listener(mesh: Mesh) -> None:
+    missing = mesh.upstream("missing", 1237, DestinationType="prepared_query")
+    mesh.add_service("asks", Upstreams=[missing, mesh.upstream("db", 1236)])
+    with subscribe(mesh.agent, "asks-sidecar-proxy", LISTENERS, MANAGEMENT_TOKEN) as (requests, responses):
+        response = next(responses)
+        (listener,) = (each.name for each in response.resources if each.name.endswith(":1236"))
+        mesh.add_service("asks", Upstreams=[missing])
+        while listener not in response.removed_resources:
+            requests.put(DeltaDiscoveryRequest(type_url=LISTENERS, response_nonce=response.nonce))
+            response = next(responses)
+
+
 def test_stream_waits_for_a_registration_with_many_upstreams(mesh: Mesh) -> None:
     with subscribe(mesh.agent, "late-sidecar-proxy", CLUSTERS, MANAGEMENT_TOKEN) as (requests, responses):
         until(lambda: "late-sidecar-proxy" in mesh.agent.log(), "the stream")

@@ -4,16 +4,17 @@ from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
 from discovery.cli.commands.members import get_build
+from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
 from discovery.cli.output import get_status
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
-from discovery.model.capabilities import is_unavailable
 from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
-from discovery.model.errors import RequestFailed
-from discovery.model.records import COMMITS_STALLED, NO_INCOMING_CONNECTIONS
+from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
+from discovery.model.error_texts import reports_closed_port, reports_unreachable_server
+from discovery.model.records import COMMITS_STALLED
 from discovery.model.server_members import is_read_replica
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
@@ -87,7 +88,7 @@ def _check_commits(target: Target) -> Findings:
     try:
         servers = target.client.get("/v1/operator/raft/configuration").json()["Servers"]
     except StatusError as error:
-        if "No cluster leader" not in error.text:
+        if error.kind is not ErrorKind.NO_LEADER:
             raise
         # A leader executes no request until it has committed an entry of its own term.
         yield Finding(Level.ERROR, f"The leader executes no requests: {error.text}.", action)
@@ -99,8 +100,10 @@ def _check_commits(target: Target) -> Findings:
 
 def _check_health(health: dict[str, Any]) -> Findings:
     servers = health["Servers"] or []
+    for problem in describe_problems(health):
+        yield Finding(Level.ERROR, problem, "Read the log of that server, and see docs/troubleshooting.md.")
     for server in servers:
-        if not server["Healthy"]:
+        if not (server["Healthy"] or server.get("Problem")):
             # Like Consul, the API reports a missing contact as a negative duration.
             state = f"last contact {server['LastContact']}, log index {server['LastIndex']}"
             state = "no contact with the leader" if server["LastContact"].startswith("-") else state
@@ -122,7 +125,7 @@ def _read_if_supported(target: Target, path: str) -> Any:
     try:
         return target.client.get(path).json()
     except StatusError as error:
-        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
+        if error.status == 404 or error.kind in UNAVAILABLE_KINDS:
             return None
         raise
 
@@ -166,12 +169,12 @@ def _check_states(target: Target) -> Findings:
 def _explain_missing_leader(target: Target) -> Finding:
     reason = target.read_leader_error()
     text = "The cluster has no leader." + (f' A request fails with "{reason}".' if reason else "")
-    if NO_INCOMING_CONNECTIONS in reason or has_closed_port(target):
+    if reports_closed_port(reason) or has_closed_port(target):
         return Finding(Level.ERROR, text, "Open the server port of each server in its firewall.", is_symptom=True)
     peers: list[str] = target.client.get("/v1/status/peers").json() or []
     if not peers:
         action = f"{_CHECK_JOIN} Check bootstrap_expect."
-        if "cannot be reached" in reason:
+        if reports_unreachable_server(reason):
             action = "Start the server that cannot be reached. If it runs, open that TCP port in its firewall."
         return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", action)
     errors = try_connections(split_address(peer, Ports().server) for peer in peers)

@@ -11,8 +11,8 @@ from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
+from discovery.model.error_texts import reports_closed_port
 from discovery.model.identifiers import join_host_port
-from discovery.model.records import NO_INCOMING_CONNECTIONS
 
 from .findings import SUBJECTS, Finding, Findings, Level
 from .target import Target
@@ -76,7 +76,7 @@ def _check_server_ports(target: Target) -> Findings:
 
 def _lacks_incoming_connections(target: Target) -> bool:
     """Ask the server itself, because a connection from its own machine passes most firewalls."""
-    return bool(target.description) and target.is_server and NO_INCOMING_CONNECTIONS in target.read_leader_error()
+    return bool(target.description) and target.is_server and reports_closed_port(target.read_leader_error())
 
 
 def _check_join_addresses(options: Options) -> Findings:

@@ -4,8 +4,7 @@ from typing import Any, Final
 
 from discovery.cli.client import Client, StatusError
 from discovery.config.sizes import format_size
-from discovery.model.capabilities import is_unavailable
-from discovery.model.errors import RequestFailed
+from discovery.model.error_kinds import UNAVAILABLE_KINDS
 
 from .findings import Finding, Findings, Level
 
@@ -17,7 +16,7 @@ def check_ranges(client: Client) -> Findings:
         status = client.get("/v1/operator/range/list").json()
     except StatusError as error:
         # Agents and servers that do not know ranges.
-        if error.status == 404 or is_unavailable(RequestFailed(error.text)):
+        if error.status == 404 or error.kind in UNAVAILABLE_KINDS:
             return
         raise
     problems = [finding for row in status["Ranges"] if row["State"] != "creating" for finding in _check_range(row)]

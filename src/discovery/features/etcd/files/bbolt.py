@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator
 from typing import BinaryIO, Final, NamedTuple
 
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest
 
 from . import layout
@@ -26,7 +27,7 @@ class DamagedFile(InvalidRequest):
     """The file is incomplete, damaged, or not etcd's."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"failed to read snapshot file of etcd: {reason}")
+        super().__init__(f"failed to read snapshot file of etcd: {reason}", kind=ErrorKind.INVALID_ARCHIVE)
 
 
 class _Meta(NamedTuple):

@@ -27,10 +27,12 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.features.etcd.validation import read_retention
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address
 from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
 from discovery.server.context import ServerContext
+from discovery.server.replication.condition import Condition
 from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -91,7 +93,7 @@ class ServerBackend:
         self._stored_id = StoredId(server.options.directory, derive_id(server.options.node_id))
         self.member_id = self._stored_id.value
         self.awaits_promotion = False
-        self.has_caught_up = False
+        self._has_passed_barrier = False
         self.membership = Membership(server, self)
         self._takeover = Takeover(server)
         self.gossip_keys = GossipKeys(server)
@@ -121,8 +123,16 @@ class ServerBackend:
 
     @property
     def has_leader(self) -> bool:
-        replica = self._replica
-        return replica.known_leader and not (replica.stopped or replica.is_frozen or replica.apply_failure)
+        condition = self._replica.condition
+        return self._replica.known_leader and not condition.is_frozen and condition is not Condition.STOPPED
+
+    @property
+    def is_left_behind(self) -> bool:
+        return self._replica.condition.is_frozen and self._replica.known_leader
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self._has_passed_barrier and not self.is_left_behind and self._replica.condition is not Condition.STOPPED
 
     def status(self) -> RaftStatus:
         replica = self._replica
@@ -202,7 +212,7 @@ class ServerBackend:
         """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
         try:
             async with asyncio.timeout(self._options.rpc_hold_time):
-                while not (self._replica.stopped or self.membership.is_leaving):
+                while self._replica.condition is not Condition.STOPPED and not self.membership.is_leaving:
                     try:
                         return await attempt()
                     except NoLeader:
@@ -247,7 +257,7 @@ class ServerBackend:
         if self.membership.dropped is not None or not await self._confirm_consistency():
             raise NoLeader
         self._takeover.require_finished()
-        self.has_caught_up = True
+        self._has_passed_barrier = True
 
     async def _try_leases(self, lease_ids: Sequence[int], *, renew: bool) -> EtcdReply:
         request = EtcdLeasesRequest(
@@ -324,7 +334,7 @@ class ServerBackend:
             )
         while True:
             try:
-                if not self.has_caught_up:
+                if not self._has_passed_barrier:
                     await self.barrier()
                 if self.store.members.get(own_id, absent) != wanted:
                     await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
@@ -342,7 +352,6 @@ def _may_have_pairs(result: o.Result) -> bool:
 
 def _convert_error(error: DiscoveryError) -> o.Failure:
     """Return an error with the status UNAVAILABLE, after which clients do not repeat a write."""
-    # Errors of the leader arrive as text.
-    if isinstance(error, OutcomeUnknown) or error.text.endswith(OutcomeUnknown().text):
+    if error.kind is ErrorKind.OUTCOME_UNKNOWN:
         return errors.TIMEOUT_LEADER_FAILURE
     return o.Failure(errors.TIMEOUT.status, f"etcdserver: {error.text}")

@@ -59,8 +59,15 @@ class Backend(Protocol):
         """Whether this server knows a leader, and can follow its log."""
 
     @property
+    def is_left_behind(self) -> bool:
+        """Whether there is a leader whose log this server cannot follow. Its clients must use another member."""
+
+    @property
     def has_caught_up(self) -> bool:
-        """Whether a `barrier` has ended since the start. Until then, `store` may be older than it was before a restart."""
+        """Whether `store` may be read without a `barrier`: one has ended since the start, and this server still takes part.
+
+        It does not if it has stopped or is left behind. Before the first barrier, `store` may be older than before a restart.
+        """
 
     def status(self) -> RaftStatus: ...
 

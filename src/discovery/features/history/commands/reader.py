@@ -10,12 +10,12 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable
+from discovery.model.error_kinds import ErrorKind
 
 Row: TypeAlias = dict[str, Any]
 """Row of a response. Times have a fixed width, so they can be compared as text."""
 
 _PAGE_ROWS: Final = 1000
-_BLOCKED: Final = "is blocked by agent configuration"
 _TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m or 7d."
 
 SOURCE_FLAGS: Final = (
@@ -29,6 +29,10 @@ LIST_FLAGS: Final = (
     Flag("until", help=f"End of the period: {_TIME_HELP}", metavar="time", refuses_empty=True),
     Flag("limit", FlagType.UINT, "Maximum number of changes. 0: no limit.", default=100),
 )
+
+
+class _Blocked(CommandError):
+    """Refusal of a table that the agent's `block_endpoints` closes."""
 
 
 class Reader:
@@ -64,9 +68,7 @@ class Reader:
         """Yield rows like `read`, or none if the agent's `block_endpoints` closes the table."""
         try:
             yield from self.read(table, {}, page_rows)
-        except CommandError as error:
-            if _BLOCKED not in str(error):
-                raise
+        except _Blocked:
             print(f"The changes of {table} are missing: the agent blocks /v1/history/{table}.", file=sys.stderr)
 
     def list_gaps(self, period: Params) -> list[Row]:
@@ -81,5 +83,6 @@ class Reader:
             reason = error.text if isinstance(error, StatusError) and error.status in (400, 501) else str(error)
             if isinstance(error, StatusError) and error.status == 404:
                 reason = "the agent runs Consul or a release without a history. Upgrade it, or use another agent."
-            raise CommandError(f"Error reading the history: {escape_unprintable(reason)}") from None
+            is_blocked = isinstance(error, StatusError) and error.kind is ErrorKind.ENDPOINT_BLOCKED
+            raise (_Blocked if is_blocked else CommandError)(f"Error reading the history: {escape_unprintable(reason)}") from None
         return page

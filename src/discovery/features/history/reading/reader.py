@@ -18,7 +18,8 @@ from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
 from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
-from discovery.features.history.store import HistoryStore, HistoryUnavailable
+from discovery.features.history.store import DamagedVersion, HistoryStore, HistoryUnavailable
+from discovery.features.history.tables import find_damaged_versions
 from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches, runtime
 
@@ -76,7 +77,10 @@ class HistoryReader:
         self._lock = asyncio.Lock()
 
     async def read(self, request: HistoryRequest, identity: Identity) -> HistoryReply:
-        """Return the rows that `identity` may read. Raises `InvalidRequest`, `PermissionDenied` and `HistoryUnavailable`."""
+        """Return the rows that `identity` may read.
+
+        Raises `InvalidRequest`, `PermissionDenied`, `HistoryUnavailable` and `DamagedVersion`.
+        """
         if request.table not in (*TABLES, GAPS, HEALTH) or not 0 < request.limit <= MAX_ROWS:
             raise InvalidRequest(f"Invalid request: expected a table of the history, and a limit from 1 to {MAX_ROWS}")
         visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
@@ -98,6 +102,12 @@ class HistoryReader:
         ids = _list_after(ids, position, is_ascending=request.is_ascending)
         found = await self._search(selection, visibility, ids, request.limit) if visibility.sees_selection() else None
         page, remaining = found or _Found([], ids[:0])
+        if request.table == KV and (damaged := await self._run(partial(find_damaged_versions, ids=page, key=request.key))):
+            # The page ends before the damage, so that a rollback to a newer version remains possible.
+            first = next(each for each in page if each in damaged)
+            if first == page[0]:
+                raise DamagedVersion(damaged[first], self._node)
+            page, remaining = page[: page.index(first)], ids[ids.index(first) :]
         if ids:
             position = remaining[0] - ids.step if remaining else ids[-1]
         return HistoryReply(

@@ -29,6 +29,7 @@ from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.go_text import go_quote
 from discovery.model.naming import always
@@ -94,7 +95,8 @@ async def read(context: RequestContext) -> Reply:
     try:
         reply = await context.call(INTENTION_GET, IntentionQueryRequest(intention_id=context.subpath, **context.query_options()))
     except RequestFailed as error:
-        if "UUID must be" in error.text:
+        # Errors of Consul's servers have no status.
+        if error.kind is ErrorKind.INVALID_ARGUMENT:
             raise InvalidRequest(error.text) from None
         raise
     if not reply.intentions:

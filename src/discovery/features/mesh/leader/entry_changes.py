@@ -316,18 +316,15 @@ def _without(values: Mapping[str, Any], omitted: str) -> dict[str, Any]:
 # --- Comparison ---
 
 
-def find_local_only(local: MeshConfiguration, remote: MeshConfiguration) -> list[str]:
-    """Describe the entries and intentions whose effect a copy of `remote` would remove or change."""
-    wanted = _index_entries(remote)
-    entries = [key for key, entry in _index_entries(local).items() if not _has_same_effect(entry, wanted.get(key, {}))]
-    return [*map(describe_intention, find_lost_intentions(local, remote)), *map("/".join, entries)]
-
-
-def _has_same_effect(entry: ConfigEntry, other: ConfigEntry) -> bool:
-    """Compare two entries, except for the intentions in them."""
-    if entry["Kind"] == SERVICE_INTENTIONS:
-        return not entry.get("JWT") or entry["JWT"] == other.get("JWT")
-    return entry == other
+def describe_lost(local: MeshConfiguration, wanted: MeshConfiguration) -> list[str]:
+    """Describe the local intentions and entries that `wanted` removes or changes."""
+    entries = index_entries(wanted)
+    lost = [
+        key
+        for key, entry in index_entries(local).items()
+        if (entry != entries.get(key) if key[0] != SERVICE_INTENTIONS else entry.get("JWT") != entries.get(key, {}).get("JWT"))
+    ]
+    return [*map(describe_intention, find_lost_intentions(local, wanted)), *map("/".join, lost)]
 
 
 def find_lost_intentions(local: MeshConfiguration, remote: MeshConfiguration) -> list[Intention]:
@@ -340,13 +337,13 @@ def describe_intention(intention: Intention) -> str:
     return f"{intention.source_name} => {intention.destination_name} ({intention.action or 'permissions'})"
 
 
-def _index_entries(configuration: MeshConfiguration) -> dict[_Key, ConfigEntry]:
+def index_entries(configuration: MeshConfiguration) -> dict[_Key, ConfigEntry]:
     entries = (entry for entry in configuration.entries if entry["Kind"] != LOCAL_KIND)
     return {(entry["Kind"], fold(entry["Name"])): without_indexes(entry) for entry in entries}
 
 
 def _index_contents(configuration: MeshConfiguration) -> _Contents:
-    entries = _index_entries(configuration)
+    entries = index_entries(configuration)
     intentions: dict[_Key, dict[str, Intention]] = {}
     for row in configuration.intentions:
         if row.id:

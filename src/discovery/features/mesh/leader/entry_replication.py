@@ -1,13 +1,14 @@
 """Replication of configuration entries and intentions from the primary datacenter. It runs on the leader of each other one.
 
-A datacenter may have entries of its own, from an earlier release or from a time without a primary datacenter. Replication starts
-only when it would lose none of them. Until then, writes stay in this datacenter.
+A datacenter may have entries of its own, from an earlier release or from a time without a primary datacenter. It copies too, but
+keeps some of them (`own_entries.py`). `ReplicationStart` records that none are left, so that all later rounds are plain copies.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from discovery.acl.authorizer import ALLOW_ALL
 from discovery.features.mesh.schema import ENTRY_REPLICATION, INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import capabilities as features
@@ -19,7 +20,8 @@ from discovery.server.leader import choose_copy_wait_ns, propose_groups
 from discovery.tasks import load_module
 from discovery.telemetry import fields
 
-from .entry_changes import LOCAL_KIND, describe_intention, find_local_only, find_lost_intentions, plan_changes
+from .entry_changes import LOCAL_KIND, describe_intention, describe_lost, find_lost_intentions, plan_changes
+from .own_entries import Merge, identify_all, merge
 from .primary import PrimaryDatacenter
 
 _MAX_NAMED: Final = 20
@@ -34,10 +36,13 @@ class EntryReplicator:
         self._replica = server.replica
         self._store = server.store
         self._log = server.log
+        self._options = server.options
+        self._copies: set[bytes] = set()
+        """Objects that the primary datacenter has or had. One that it deleted before this server led counts as an own one."""
         self._length = 0
         """Number of entries and intentions in the last reply."""
         self._start_lock = asyncio.Lock()
-        """Prevents a local write between the comparison with the primary datacenter and the start."""
+        """Prevents a local write between a comparison with the primary datacenter and the changes that follow from it."""
         self._replication = primary.add_replication(
             "entries",
             self._read_remote,
@@ -54,9 +59,10 @@ class EntryReplicator:
         if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
             return await write_locally()
         async with self._start_lock:
-            if not self._has_started() and not await self._try_start():
-                return await write_locally()
-        reply = await self._primary.forward(method, request)
+            is_local = not self._has_started() and await self._is_local_write(request)
+            reply = await write_locally() if is_local else None
+        if not is_local:
+            reply = await self._primary.forward(method, request)
         if method.write:
             await self._replication.catch_up()
         return reply
@@ -65,31 +71,30 @@ class EntryReplicator:
         # After a promotion elsewhere, the entries are still copies. `Primary` keeps them from another cluster.
         return bool(self._store.feature(MeshState).replication_source)
 
-    async def _try_start(self) -> bool:
-        """Return False if this datacenter has data of its own, or if servers are too old. Raise for other obstacles."""
-        if await asyncio.to_thread(find_local_only, await self._read_local(), MeshConfiguration()):
-            return False
+    async def _is_local_write(self, request: Request) -> bool:
+        """Return True for the deletion of an own object, and if servers are too old to copy. Raise for other obstacles."""
         try:
-            await self._start(await self._read_remote(0))
+            return (await self._merge(await self._read_remote(0))).is_deletion_of_own(request)
         except NoLeader:
             raise
         except DiscoveryError as error:
             if features.is_unavailable(error):
-                return False
+                return True
             raise RequestFailed(
                 f"replication from the primary datacenter {self._primary.name} has not started: {error}"
             ) from None
-        return True
 
-    async def _start(self, remote: MeshConfiguration) -> None:
-        if own := await asyncio.to_thread(find_local_only, await self._read_local(), remote):
-            raise RequestFailed(
-                f"these exist only in this datacenter; write them in the primary one, or delete them here: {_summarize(own)}"
-            )
-        await self._replica.propose(ReplicationStart(self._primary.name))
-        self._log.info(
-            "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
-        )
+    async def _merge(self, remote: MeshConfiguration) -> Merge:
+        """Return what to store while this datacenter may have objects of its own."""
+        local, origin = await self._read_local(), self._store.origin.get()
+        # A secondary datacenter has only a partial origin before its first plain copy. So this state comes from a primary one,
+        # and `Primary` has confirmed that the current one descends from it.
+        if origin.marks and not origin.is_partial:
+            return Merge(remote, [], [])
+        present, originals = [await asyncio.to_thread(identify_all, each) for each in (local, remote)]
+        self._copies = self._copies & present | originals
+        allows = self._options.access.connects_by_default(ALLOW_ALL)
+        return await asyncio.to_thread(merge, local, remote, self._copies, allows_by_default=allows)
 
     async def _replicate(self, remote: MeshConfiguration) -> None:
         self._length = len(remote.entries) + len(remote.intentions)
@@ -102,16 +107,34 @@ class EntryReplicator:
                 "removing or changing intentions that deny, to match the primary datacenter",
                 extra=fields(intentions=", ".join(denials)),
             )
-        await self._apply(remote)
+        if problem := await self._apply(remote):
+            raise RequestFailed(problem)
         self._replication.pause_seconds = self._length / _LISTED_PER_SECOND
 
-    async def _apply(self, remote: MeshConfiguration) -> None:
-        """Store all of `remote` that can be stored. Raises `RequestFailed` for the rest."""
-        plan = await asyncio.to_thread(plan_changes, self._store.schema, await self._read_local(), remote, self._primary.name)
+    async def _start(self, remote: MeshConfiguration) -> None:
+        """Start the plain copies. If this datacenter has objects of its own, copy the rest and raise `RequestFailed`."""
+        merged = await self._merge(remote)
+        if lost := await asyncio.to_thread(describe_lost, await self._read_local(), merged.wanted):
+            self._log.warning(
+                "replacing intentions and entries by those of the primary datacenter; write them there if you need them",
+                extra=fields(objects=", ".join(lost)),
+            )
+        if own := merged.describe_own():
+            advice = f"these exist only in this datacenter; write them in the primary one, or delete them here: {_summarize(own)}"
+            problem = await self._apply(merged.wanted)
+            raise RequestFailed(f"{advice}; or {problem}" if problem else advice)
+        await self._replica.propose(ReplicationStart(self._primary.name))
+        self._copies = set()
+        self._log.info(
+            "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
+        )
+
+    async def _apply(self, wanted: MeshConfiguration) -> str:
+        """Store all of `wanted` that can be stored. Return the problem with the rest, or an empty text."""
+        plan = await asyncio.to_thread(plan_changes, self._store.schema, await self._read_local(), wanted, self._primary.name)
         if errors := await propose_groups(self._replica, plan.groups):
             raise RequestFailed(_summarize(errors))
-        if plan.refused:
-            raise RequestFailed(f"correct or delete these entries in the primary datacenter: {_summarize(plan.refused)}")
+        return f"correct or delete these entries in the primary datacenter: {_summarize(plan.refused)}" if plan.refused else ""
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
         self._replica.hooks.require_capability(ENTRY_REPLICATION)

@@ -9,6 +9,7 @@ from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS
 from discovery.features.mesh.state import State as MeshState
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, Request
@@ -65,6 +66,6 @@ class MeshTrustDomains:
         try:
             return (await self._primary.call_unchecked(CONNECT_CA_ROOTS, DCSpecificRequest())).trust_domain
         except DiscoveryError as error:
-            if "Connect must be enabled" in error.text:
+            if error.kind is ErrorKind.MESH_DISABLED:
                 return ""
             raise

@@ -11,6 +11,7 @@ from discovery.cli.client import Client, RequestError, StatusError
 from discovery.features.mesh.envoy.support import find_overrides, find_refusals
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol, get_setting
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.records import NodeService, Proxy
 from discovery.telemetry import fields
 
@@ -102,7 +103,7 @@ class Protections:
 
 def is_unknown_kind(error: RequestError) -> bool:
     """Return whether the agent is of a release that cannot store the requested entry."""
-    return isinstance(error, StatusError) and "invalid config entry kind" in error.text
+    return isinstance(error, StatusError) and error.kind is ErrorKind.UNKNOWN_ENTRY_KIND
 
 
 def _find_http_protection(mesh: Json, config: Json | None) -> str:

@@ -15,6 +15,7 @@ from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.state import State as MeshState
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.query import QueryResult
@@ -33,7 +34,7 @@ _CREATION_TIMEOUT: Final = 10.0
 
 
 async def _refuse(_request: Any) -> Any:
-    raise RequestFailed("Connect must be enabled in order to use this endpoint")
+    raise RequestFailed("Connect must be enabled in order to use this endpoint", kind=ErrorKind.MESH_DISABLED)
 
 
 class ConnectCaEndpoints:

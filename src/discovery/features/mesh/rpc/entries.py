@@ -21,7 +21,8 @@ from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration, decode_duration
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
@@ -240,7 +241,7 @@ async def _get(server: ServerContext, request: schema.IntentionQueryRequest) -> 
         request, lambda: server.store.feature(MeshState).intentions.get(request.intention_id)
     )
     if result.value is None:
-        raise DiscoveryError("Intention not found", status=404)
+        raise NotFound("Intention not found", kind=ErrorKind.INTENTION_NOT_FOUND)
     return server.build_reply(schema.IndexedIntentions, request, result.index or 1, intentions=[result.value])
 
 

@@ -51,7 +51,7 @@ class ServiceIntentions:
         intentions = [*rows, *self._intentions.without_id(name)]
         return {
             **(stored.value or {"Kind": SERVICE_INTENTIONS, "Name": rows[0].destination_name}),
-            "Sources": _to_sources(intentions),
+            "Sources": to_sources(intentions),
             "CreateIndex": min((intention.create_index for intention in intentions), default=stored.index),
             # The index of the topic also rises when an intention is deleted.
             "ModifyIndex": max([stored.index, *(row.modify_index for row in rows)]),
@@ -97,7 +97,7 @@ class ServiceIntentions:
 
     def _store(self, entry: ConfigEntry, intentions: list[Intention]) -> None:
         """Store `entry` with these sources, or delete it if there are none."""
-        name, content = entry["Name"], {**entry, "Sources": _to_sources(intentions)}
+        name, content = entry["Name"], {**entry, "Sources": to_sources(intentions)}
         before = self._entries.get_stored(SERVICE_INTENTIONS, name).value
         operation = "upsert" if intentions else "delete"
         self._entries.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=content))
@@ -125,7 +125,7 @@ def _validate_source(intention: Intention, entry: ConfigEntry) -> None:
         raise InvalidRequest(format_errors(["Meta must be omitted or unchanged. Set it in the service-intentions entry."]))
 
 
-def _to_sources(intentions: Iterable[Intention]) -> list[dict[str, Any]]:
+def to_sources(intentions: Iterable[Intention]) -> list[dict[str, Any]]:
     return [_to_source(intention) for intention in sorted(intentions, key=lambda intention: -intention.precedence)]
 
 

@@ -41,7 +41,8 @@ from discovery.features.mesh.state.entry_limits import measure_entry, measure_so
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD, ResolverSubset
 from discovery.model.discovery_chain import ChainTarget
-from discovery.model.errors import lacks_path
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
 from discovery.state.chain_check import find_excess
@@ -249,7 +250,7 @@ class Collector:
         overrides = reads.Overrides(upstream.datacenter, get_protocol(config), timeout, upstream.mesh_gateway.mode)
         if upstream.destination_type == "prepared_query":
             query = self._watch(reads.read_prepared_query, self._caller, name, overrides, trust_domain)
-            return None if "Query not found" in str(query.error) else self._get_value(query)
+            return None if get_kind(query.error) is ErrorKind.QUERY_NOT_FOUND else self._get_value(query)
         return self._collect_chain(name, overrides)
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:

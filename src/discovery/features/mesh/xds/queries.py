@@ -60,7 +60,9 @@ class Query(Generic[T]):
         await follow(
             partial(self._update, read),
             _PACING,
-            lambda error, _: self._publish(self.value, RequestFailed(describe_error(error), status=error.status)),
+            lambda error, _: self._publish(
+                self.value, RequestFailed(describe_error(error), status=error.status, kind=error.kind)
+            ),
             is_refusal=lambda error: self.value is None and is_lasting_refusal(error),
         )
 

@@ -13,6 +13,7 @@ from discovery.features.ranges.schema.leader import READ_TABLE, HandOverRequest
 from discovery.features.ranges.state import State
 from discovery.model.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
+from discovery.server.replication.condition import Condition
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
@@ -47,8 +48,9 @@ class Members:
             size=store.feature(State).size,
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
+            is_rebuilding=self._group.is_rebuilding,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
-            is_replaying=replica.is_unreplayed or replica.is_recovering,
+            is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
         )
 
     def _measure_write_rate(self) -> float:
@@ -66,6 +68,7 @@ class Members:
         replica = self._replica
         last_index, silent_seconds = replica.follower_state(server.id)
         is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
+        is_current = is_current and replica.disks.find_problem(server.id) is None
         return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
 
     async def hand_over(self, request: HandOverRequest) -> Empty:

@@ -121,6 +121,7 @@ def _recover_range(survey: Survey, row: Range) -> Range:
     if survivor is None:
         raise InvalidRequest(
             f"No replica of range {row.id} with data can be reached. Start one of its servers. "
+            'If its replicas are damaged, stop the servers and see "discovery operator recover -help", which may lose writes. '
             "Otherwise restore a backup, which loses all changes of the cluster since then."
         )
     return replace(row, replicas=(replace(survivor, leaving=False),), recovery=survivor.id)

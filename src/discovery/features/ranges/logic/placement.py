@@ -30,6 +30,7 @@ from .actions import (
     put_range,
     remove_range,
 )
+from .declarations import recover_ranges
 from .prefixes import choose_prefix_action
 from .survey import RangeView, ServerView, Survey, can_remove
 
@@ -89,6 +90,16 @@ def _end_recovery(survey: Survey, view: RangeView) -> Action | None:
     if not view.row.recovery or view.leader is None or set(view.members) != {view.row.recovery}:
         return None
     return Action(put_range(survey.table, replace(view.row, recovery=0)), "range recovered", {"range": view.row.id})
+
+
+def _recover_from_all(survey: Survey, view: RangeView) -> Action | None:
+    """Continue from the newest log if all replicas run, but too few may vote. Their logs are all that is left of the range."""
+    if view.row.recovery or view.has_majority or len(view.reports) < len(view.row.replicas):
+        return None
+    if not any(each.is_rebuilding and each.last_index for each in view.reports) or (survivor := view.find_survivor()) is None:
+        return None
+    event = "too few replicas of range may vote, continuing from the newest log; writes are lost if most were older copies"
+    return Action(recover_ranges(survey, [view.row.id]), event, _describe(survey, view, survivor))
 
 
 def _drop_removed(survey: Survey, view: RangeView) -> Action | None:
@@ -159,6 +170,7 @@ def _separate_zones(survey: Survey, view: RangeView) -> Action | None:
 _RANGE_RULES: Final[tuple[Callable[[Survey, RangeView], Action | None], ...]] = (
     _mark_started,
     _end_recovery,
+    _recover_from_all,
     _drop_removed,
     _drop_stuck_range,
     _retire_useless,

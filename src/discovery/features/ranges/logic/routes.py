@@ -15,7 +15,8 @@ from discovery.features.ranges.schema.spans import (
     subtract_span,
 )
 from discovery.model import methods
-from discovery.model.errors import ACROSS_KEY_GROUPS, InvalidRequest
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import InvalidRequest
 from discovery.model.feature import KeyRead
 from discovery.model.go_text import go_quote
 from discovery.model.methods import Method
@@ -115,8 +116,9 @@ class Routes:
 
 def _refuse(reason: str) -> InvalidRequest:
     return InvalidRequest(
-        f"Invalid transaction: {ACROSS_KEY_GROUPS}, and {reason}. Divide it into several transactions."
-        " `discovery range list` shows the ranged prefixes."
+        f"Invalid transaction: a transaction cannot span key groups, and {reason}. Divide it into several transactions."
+        " `discovery range list` shows the ranged prefixes.",
+        kind=ErrorKind.ACROSS_KEY_GROUPS,
     )
 
 

@@ -175,7 +175,9 @@ class RangeView:
     def has_majority(self) -> bool:
         """Whether it has a leader, or enough voters with their data run to elect one. Outdated ones vote too."""
         voters = {each.id for each in self.members.values() if each.voter}
-        return self.leader is not None or 2 * sum(each.id in voters for each in self.reports) > len(voters)
+        return self.leader is not None or 2 * sum(each.id in voters and not each.is_rebuilding for each in self.reports) > len(
+            voters
+        )
 
     def find_survivor(self) -> RangeReplica | None:
         """Return the reachable replica with the newest log. None: no such replica has an entry."""

@@ -3,6 +3,8 @@
 from functools import lru_cache
 from typing import Any, Final
 
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_texts import read_kind
 from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import QueryOptions
@@ -15,8 +17,8 @@ PROBE_WAIT_SECONDS: Final = 1.0
 
 _SEPARATOR: Final = "@"
 _MAX_ID_DIGITS: Final = 20
-_KINDS: Final[dict[str, type[DiscoveryError]]] = {
-    kind.__name__: kind for kind in (NoLeader, OutcomeUnknown, Moved, InvalidRequest, RequestFailed)
+_CLASSES: Final[dict[str, type[DiscoveryError]]] = {
+    each.__name__: each for each in (NoLeader, OutcomeUnknown, Moved, InvalidRequest, RequestFailed)
 }
 """Errors that callers tell apart. Subclasses come first."""
 
@@ -35,17 +37,24 @@ def split_method(name: str) -> tuple[str, int | None]:
 
 
 def encode_error(error: DiscoveryError) -> str:
-    """Return kind, status and text of an error. The text alone cannot decide about a retry: it may quote a key."""
-    kind = next((name for name, kind in _KINDS.items() if isinstance(error, kind)), RequestFailed.__name__)
-    return f"{kind} {error.status} {error.reason if isinstance(error, NoLeader) else error.text}"
+    """Return class, status and text of an error. Ranges of release 0.3.0 read the class from here, and no `ErrorKind`."""
+    class_name = next((name for name, each in _CLASSES.items() if isinstance(error, each)), RequestFailed.__name__)
+    return f"{class_name} {error.status} {error.reason if isinstance(error, NoLeader) else error.text}"
 
 
-def decode_error(encoded: str) -> DiscoveryError:
+def wrap_error(error: DiscoveryError) -> RequestFailed:
+    """Return the error that the RPC server of the ranges sends."""
+    return RequestFailed(encode_error(error), kind=error.kind)
+
+
+def decode_error(encoded: str, sent_kind: str) -> DiscoveryError:
     """Return the error from `encode_error`. Any other text, such as one of the RPC server itself, becomes `RequestFailed`."""
-    kind, _, rest = encoded.partition(" ")
+    class_name, _, rest = encoded.partition(" ")
     status, _, text = rest.partition(" ")
-    if kind not in _KINDS or not status.isdecimal():
-        return RequestFailed(encoded)
-    error = _KINDS[kind](text)
+    if class_name not in _CLASSES or not status.isdecimal():
+        return RequestFailed(encoded, kind=read_kind(sent_kind, encoded))
+    error = _CLASSES[class_name](text)
     error.status = int(status)
+    if error.kind is ErrorKind.OTHER:
+        error.kind = read_kind(sent_kind, text, error.status)
     return error

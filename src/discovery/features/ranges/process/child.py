@@ -116,7 +116,7 @@ class RangeProcess:
             reply = await self._server.dispatcher.call(method, go_msgpack.decode(call.request, method.request_type))
             outcome = Outcome(call.number, go_msgpack.encode(reply))
         except DiscoveryError as error:
-            outcome = Outcome(call.number, error=encode_error(error))
+            outcome = Outcome(call.number, error=encode_error(error), kind=error.kind)
         except Exception as error:
             _log.exception("RPC method failed with an internal error", extra=fields(method=call.method))
             outcome = Outcome(call.number, error=encode_error(RequestFailed(type(error).__name__)))

@@ -2,16 +2,21 @@
 
 A replica that has lost its log would vote twice in a term, and forget entries that it has acknowledged. So the log is created
 once, before the range table marks the replica as started, and a started replica without a log never runs.
+
+An older copy of a log does the same harm, and nothing in it shows its age. So a server that starts without its main log distrusts
+all its replicas. They keep their entries but give up their votes, and the rule for lost logs applies (`raft/core.py`).
 """
 
 import errno
 import logging
-import re
 import shutil
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
 
+from msgspec.structs import replace
+
+from discovery.raft.messages import UNKNOWN_VOTE, HardState
+from discovery.server.replication.raft_node import Storage
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
 from discovery.storage.log import LogStore
@@ -19,11 +24,10 @@ from discovery.storage.replacement import DAMAGED, REPLACEMENT, finish_replaceme
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 
+from ..local_files import DISTRUSTED, REPLICA_NAME
 from .addresses import raft_id
 
 _log = logging.getLogger(__name__)
-
-_NAME: Final = re.compile(r"range-([0-9]+)-replica-([0-9]+)")
 
 Key = tuple[int, int]
 """Ids of a range and of its replica."""
@@ -40,7 +44,7 @@ class Directories:
 
     def scan(self) -> dict[Key, bool]:
         """Return the replicas that have a directory, and for each whether it has a log."""
-        matches = (_NAME.fullmatch(path.name) for path in self.root.iterdir()) if self.root.exists() else ()
+        matches = (REPLICA_NAME.fullmatch(path.name) for path in self.root.iterdir()) if self.root.exists() else ()
         return {(int(match[1]), int(match[2])): _has_log(self.root / match[0]) for match in matches if match}
 
     def require(self, range_id: int, replica_id: int) -> Path:
@@ -91,6 +95,25 @@ class Directories:
             _log.warning("files of a damaged replica were kept; delete them when the range is healthy", extra=fields(folder=kept))
         else:
             shutil.rmtree(directory)
+
+
+def give_up_vote_if_distrusted(directory: Path, storage: Storage, log: logging.Logger) -> Storage:
+    """Return the open files of a replica, with `UNKNOWN_VOTE` if its server has started without its main log."""
+    if not (directory / DISTRUSTED).exists():
+        return storage
+    try:
+        # A log without a term has no vote either.
+        if term := storage.recovered.hard_state.term:
+            hard_state = HardState(term, UNKNOWN_VOTE)
+            storage.log_store.append([], hard_state)
+            storage = storage._replace(recovered=replace(storage.recovered, hard_state=hard_state))
+            log.warning("server has lost its main log, so this replica does not vote until a leader has rebuilt it")
+        (directory / DISTRUSTED).unlink()
+        fsync_dir(directory)
+    except BaseException:
+        storage.log_store.close()
+        raise
+    return storage
 
 
 def _has_log(directory: Path) -> bool:

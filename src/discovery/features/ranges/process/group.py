@@ -82,6 +82,11 @@ class RangeGroup(GroupContext):
         return row is not None and row.recovery == self.replica_id and not row.phase
 
     @property
+    def is_rebuilding(self) -> bool:
+        """Whether this replica has no vote until a leader has rebuilt it."""
+        return self.replica.server_id in self.replica.find_rebuilding_servers()
+
+    @property
     def is_outdated(self) -> bool:
         """Whether other replicas must serve the requests, because their servers know later tokens and sessions."""
         return self.host.server_check.is_outdated.is_set() and bool(self.list_fresher_voters())

@@ -80,7 +80,7 @@ class GroupClient:
         except NoReply as error:
             raise RequestFailed(str(error)) from None
         except RpcError as error:
-            raise decode_error(error.text) from None
+            raise decode_error(error.text, error.sent_kind) from None
 
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
@@ -156,7 +156,7 @@ class GroupClient:
         except NoReply as error:
             raise NoLeader(str(error)) from None
         except RpcError as error:
-            failure = decode_error(error.text)
+            failure = decode_error(error.text, error.sent_kind)
             raise NoLeader(f"{address}: {failure.reason if isinstance(failure, NoLeader) else failure}") from None
         if not is_ready:
             raise NoLeader(f"{address}: not the leader")
@@ -229,7 +229,7 @@ class _Target:
     def report_failure(self, address: Address, error: RpcError | NoReply, *, is_write: bool) -> DiscoveryError:
         """Return the error for the caller, which is `NoLeader` if the request may be sent again. Forget a failed replica."""
         if isinstance(error, RpcError):
-            failure = decode_error(error.text)
+            failure = decode_error(error.text, error.sent_kind)
         elif is_write and error.sent:
             failure = OutcomeUnknown(f"rpc error making call: range {self._range_id} at {error}")
         else:

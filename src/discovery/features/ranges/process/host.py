@@ -29,20 +29,21 @@ from discovery.raft.messages import Configuration
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.access.port import PortGate
 from discovery.server.replication.peers_file import PEERS_FILE
-from discovery.server.replication.raft_node import open_storage
+from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.storage.files import atomic_write
+from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import InvalidTls, Tls
 
-from .. import FEATURE
+from .. import FEATURE, comparison
 from ..backups.views import Views
 from ..schema import Range, RangeReplica, RangeTable
 from ..state import create_range_store
 from .addresses import find_raft_address, list_addresses, parse_raft_id, raft_id
-from .directories import Directories
+from .directories import Directories, give_up_vote_if_distrusted
 from .group import RangeGroup, RunningReplica
 from .group_client import GroupClient
 from .messages import Assignment, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
@@ -223,15 +224,19 @@ class ReplicaHost:
     async def _run(self, row: Range, own: RangeReplica, log: logging.Logger) -> bool:
         """Run a replica until it fails or is no longer assigned. Raises `StorageError` and `OSError`.
 
-        Return True if it has stopped for a recovery, and must be opened again.
+        Return True if it has stopped for a recovery or a repair, and must be opened again.
         """
         directory = await asyncio.to_thread(self._directories.require, row.id, own.id)
-        storage = await asyncio.to_thread(
-            open_storage, self._schema, directory, raft_id(own.id), log, can_rebuild=False, create_store=create_range_store
-        )
+        storage = await asyncio.to_thread(self._open_storage, directory, own, log)
+        is_repaired = False
 
         def on_failure(error: BaseException) -> None:
             log.error("replica failed, will retry", extra=fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS))
+            ending.cancel()
+
+        async def restart_without_log() -> None:
+            nonlocal is_repaired
+            is_repaired = True
             ending.cancel()
 
         running = RunningReplica(self, row, own, directory, storage, log=log, failed=on_failure)
@@ -239,6 +244,7 @@ class ReplicaHost:
         try:
             self._install(running.group)
             running.group.add_endpoint(OPEN_VIEW, partial(self._open_view, running.group, own), rule=SERVERS_ONLY)
+            comparison.install_replica(running.group, restart_without_log)
             running.start()
             self._replicas[row.id] = running
             log.info("replica started", extra=fields(replica=own.id, directory=directory))
@@ -249,17 +255,27 @@ class ReplicaHost:
                 del self._replicas[row.id]
             await running.close()
         log.info("replica stopped", extra=fields(replica=own.id))
-        if is_due := is_recovery_due(self.table, own.id, running.group.replica.configuration):
+        if is_repaired:
+            folder = await asyncio.to_thread(set_aside, directory, raft_id(own.id), "differing")
+            log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
+            return True
+        if is_due := self._is_recovery_due(running.group):
             await asyncio.to_thread(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))
         return is_due
+
+    def _open_storage(self, directory: Path, own: RangeReplica, log: logging.Logger) -> Storage:
+        storage = open_storage(self._schema, directory, raft_id(own.id), log, can_rebuild=False, create_store=create_range_store)
+        return give_up_vote_if_distrusted(directory, storage, log)
 
     async def _open_view(self, group: RangeGroup, own: RangeReplica, request: OpenViewRequest) -> OpenViewReply:
         return await self._views.open(group, join_child_address(self.servers[own.server], own.process), request)
 
     async def _wait_for_end(self, group: RangeGroup) -> None:
-        own_id = group.replica_id
-        while own_id in self._assigned and not is_recovery_due(self.table, own_id, group.replica.configuration):
+        while group.replica_id in self._assigned and not self._is_recovery_due(group):
             await self.wait_for_table()
+
+    def _is_recovery_due(self, group: RangeGroup) -> bool:
+        return is_recovery_due(self.table, group.replica_id, group.replica.configuration, is_rebuilding=group.is_rebuilding)
 
 
 @cache
@@ -289,14 +305,15 @@ async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets
     await host.stop()
 
 
-def is_recovery_due(table: RangeTable, replica_id: int, configuration: Configuration) -> bool:
+def is_recovery_due(table: RangeTable, replica_id: int, configuration: Configuration, *, is_rebuilding: bool = False) -> bool:
     """Return whether a replica must drop the other members, after the loss of the majority. The table may be outdated.
 
     Members that were added after the recovery have ids that the table of that time had not given out, so none is done twice.
+    A replica that is the only member needs the recovery only to get its vote back.
     """
-    members = (parse_raft_id(each.id) for each in configuration.servers)
+    others = {parse_raft_id(each.id) for each in configuration.servers} - {replica_id}
     is_chosen = any(row.recovery == replica_id for row in table.ranges)
-    return is_chosen and any(each != replica_id and each < table.next_id for each in members)
+    return is_chosen and (min(others) < table.next_id if others else is_rebuilding and bool(configuration.servers))
 
 
 def write_peers_file(directory: Path, own_id: ServerId, address: Address) -> None:

@@ -10,7 +10,6 @@ import os
 from collections import defaultdict
 from contextlib import suppress
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -28,6 +27,7 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls import PortableTls, TlsOptions
 
+from ..local_files import locate_root
 from ..schema import RangeReplica, RangeTable
 from ..state import State
 from .addresses import list_addresses
@@ -53,10 +53,8 @@ class ProcessManager:
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
-        options, configured = server.options, server.agent_options.ranges.data_dir
-        # In development mode, only the Raft directory exists.
-        parent = options.directory if server.agent_options.dev_mode else options.directory.parent
-        self._directories = Directories(Path(configured).absolute() if configured else parent.absolute() / "ranges")
+        options = server.options
+        self._directories = Directories(locate_root(server.agent_options, options.directory))
         self._agent_options = server.agent_options
         self.process_count = server.agent_options.ranges.processes or min(_MAX_PROCESSES, max(1, (os.cpu_count() or 1) - 1))
         self._processes: dict[int, tuple[RangeProcess, asyncio.Task[None]]] = {}

@@ -83,11 +83,12 @@ class Cancel(msgspec.Struct, frozen=True, tag=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, tag=True):
-    """Reply to a `Call`, or its error in the form of `calls.encode_error`."""
+    """Reply to a `Call`, or its error in the form of `calls.encode_error`, with the name of its `ErrorKind`."""
 
     number: int
     reply: bytes = b""
     error: str = ""
+    kind: str = ""
 
 
 ToProcess = Settings | Assignment | ReportsWanted | Outcome

@@ -23,7 +23,7 @@ from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.tls import Tls
 
-from .calls import PROBE, bind_method, encode_error, split_method
+from .calls import PROBE, bind_method, split_method, wrap_error
 from .group import RunningReplica
 
 _log = logging.getLogger(__name__)
@@ -120,7 +120,7 @@ class Port:
         try:
             self._gate.check_call(name, cluster_id)
         except DiscoveryError as error:
-            raise RequestFailed(encode_error(error)) from None
+            raise wrap_error(error) from None
 
     def _find_peers(self, receiver: str) -> RaftPeers | None:
         nodes = (each.raft_node for each in self._replicas.values())
@@ -164,7 +164,7 @@ class Port:
         try:
             replica, method = self._select(bound, is_stale=not bound.write and any(each.allow_stale for each in requests))
         except DiscoveryError as error:
-            return [RequestFailed(encode_error(error))] * len(requests)
+            return [wrap_error(error)] * len(requests)
         outcomes = await replica.execute_batch(method, requests)
         if replica.group.is_outdated and not method.write:
             return [_encode_failure(NoLeader(_OUTDATED), replica)] * len(requests)
@@ -178,4 +178,4 @@ def _encode_failure(error: DiscoveryError, replica: RunningReplica | None) -> Re
     """Return the error for the caller. If an outdated replica refuses a token, the caller must ask another replica."""
     if replica is not None and replica.group.is_outdated and isinstance(error, PermissionDenied | TokenUnknown):
         error = NoLeader(_OUTDATED)
-    return RequestFailed(encode_error(error))
+    return wrap_error(error)

@@ -36,7 +36,7 @@ class ServerLink:
         if outcome is None:
             raise OutcomeUnknown("the server is shutting down") if method.write else NoLeader("this server has stopped")
         if outcome.error:
-            raise decode_error(outcome.error)
+            raise decode_error(outcome.error, outcome.kind)
         return go_msgpack.decode(outcome.reply, method.reply_type)
 
     def receive(self, outcome: Outcome) -> None:

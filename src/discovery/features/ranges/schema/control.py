@@ -175,6 +175,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     too large into halves. `is_outdated`: it serves no requests, because its server does not know the present tokens and sessions.
     `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
     `is_replaying`: its store is older than it once was, so `keys` and `size` say nothing about the range.
+    `is_rebuilding`: it may have lost entries, and has no vote until a leader has rebuilt it.
     """
 
     id: int
@@ -191,6 +192,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     is_outdated: bool = False
     unfit_to_lead: tuple[int, ...] = ()
     is_replaying: bool = False
+    is_rebuilding: bool = False
 
 
 class ServerReport(Record, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ _MAX_CHANGED_DEPTH: Final = 5
 
 def get_part(document: Value, key: Value) -> Value:
     """Return `document -> key`."""
-    source, parent = document.part_of or (document.sql, document.sql)
+    source, parent = _get_origin(document)
     if key.type != "text":
         part = f"json_extract({parent}, '$[' || CASE WHEN {key.sql} < 0 THEN '#' ELSE '' END || {key.sql} || ']')"
         if document.type == "jsonb":
@@ -31,7 +31,7 @@ def get_part(document: Value, key: Value) -> Value:
 
 def get_path(document: Value, *keys: Value) -> Value:
     """Return `document #> keys`. `keys` is one array, or one text for each step."""
-    source, parent = document.part_of or (document.sql, document.sql)
+    source, parent = _get_origin(document)
     if keys[0].type == "text[]" and keys[0].items is None:
         get_constant(keys[0], "a path")
         return make_value("NULL", document.type)
@@ -42,11 +42,16 @@ def get_path(document: Value, *keys: Value) -> Value:
     return _make_part(source, f"json_extract({parent}, {pointer})", document.type)
 
 
+def _get_origin(document: Value) -> tuple[str, str]:
+    """Return SQL for the outermost document, and for this one as the input of DuckDB's functions."""
+    return document.part_of or (document.sql, f"_mark_numbers({document.sql})")
+
+
 def _make_part(source: str, part: str, type_name: str, key: str = "NULL") -> Value:
-    sql = f"list_transform([CAST({part} AS VARCHAR)], lambda part: _find_source({source}, {key}, part))[1]"
+    sql = f"list_transform([_unmark_numbers({part})], lambda part: _find_source({source}, {key}, part))[1]"
     if "SELECT" in source + key:
         # DuckDB allows no subquery in a lambda.
-        sql = f"_find_source({source}, {key}, CAST({part} AS VARCHAR))"
+        sql = f"_find_source({source}, {key}, _unmark_numbers({part}))"
     return replace(make_value(sql, type_name), part_of=(source, part))
 
 
@@ -71,7 +76,7 @@ def list_values(document: Value, *, is_text: bool) -> Value:
 
 def list_elements(document: Value, *, is_text: bool) -> Value:
     part = _make_part(document.sql, "element", document.type)
-    elements = f"json_extract(_require_kind({document.sql}, 'ARRAY'), '$[*]')"
+    elements = f"json_extract(_mark_numbers(_require_kind({document.sql}, 'ARRAY')), '$[*]')"
     return _transform(elements, "element", as_text(part) if is_text else part)
 
 

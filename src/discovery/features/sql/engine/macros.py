@@ -162,6 +162,15 @@ _DEFINITIONS: Final = {
     "_pointer(key)": "'/' || replace(replace(key, '~', '~0'), '/', '~1')",
     "_require_kind(x, kind)": """CASE WHEN json_type(x) <> kind
         THEN _fail('22023 expected a JSON ' || lower(kind)) ELSE x END""",
+    # DuckDB reads a fraction as a float. If that could round one, all numbers become marked strings until the part is extracted.
+    # Each match begins where the last one ended, and so outside of a string. For that, the document must end with a number.
+    "_mark_numbers(x)": r"""list_transform([CAST(x AS VARCHAR)], lambda whole:
+        CASE WHEN regexp_matches(whole, '"\\u0000(#|\\u0023)')
+        THEN _fail('0A000 a JSON string that begins with a null character and # is not supported')
+        WHEN regexp_matches(whole, '[\d.]{16}|\d[eE][-+]?\d{3,}\s*([]},]|$)')
+        THEN regexp_replace(whole || ' 0', '((?:"(?:[^"\\]|\\.)*"|[^"\d-])*)([\d-][\d.eE+-]*)', '\1"\\u0000#\2"', 'g')
+            [:-length(' "\u0000#0"') - 1] ELSE whole END)[1]""",
+    "_unmark_numbers(x)": r"""regexp_replace(CAST(x AS VARCHAR), '"\\u0000#([\d.eE+-]+)"', '\1', 'g')""",
     # DuckDB writes a part of a document anew. This finds its original white space and the last zeros of its numbers.
     "_loosen(part)": r"""part.regexp_replace('[][{}\\.+*?()|^$]', '\\\0', 'g').regexp_replace('\\[[{]|[,:]', '\\s*\0\\s*', 'g')
         .regexp_replace('\\[]}]', '\\s*\0', 'g').regexp_replace('\\\.\d+', '\00*', 'g')""",

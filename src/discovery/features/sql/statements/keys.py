@@ -8,13 +8,15 @@ from typing import Any, Final, NamedTuple
 
 from discovery.cli.bulk_keys import decode_pairs, decode_value, key_path, read_pairs
 from discovery.cli.client import Client, RequestError, StatusError
-from discovery.model.errors import ACROSS_KEY_GROUPS, is_client_status
+from discovery.model.error_kinds import REFUSAL_KINDS, UNKNOWN_TOKEN_KINDS, ErrorKind
+from discovery.model.error_texts import find_kind
+from discovery.model.errors import is_client_status
 
 from ..errors import SqlError, State
 
 _MAX_PREFIX_LENGTH: Final = 512
 """A prefix is a part of the URL, whose length is limited."""
-_NOT_APPLIED: Final = ("No cluster leader", "No known Consul servers", "No path to datacenter")
+_NOT_APPLIED: Final = (ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.NO_PATH_TO_DATACENTER)
 SPLIT_HINT: Final = "Nothing has changed. Change fewer or smaller keys at once."
 
 
@@ -83,8 +85,8 @@ def _read_batch(client: Client, keys: Sequence[str]) -> list[dict[str, Any]]:
         return [result["KV"] for result in client.put("/v1/txn", operations, {"stale": client.stale}).json()["Results"] or ()]
     except StatusError as error:
         # `allow_write_http_from` refuses every PUT, even one that only reads.
-        is_put_refused = error.status == HTTPStatus.FORBIDDEN and "ACL not found" not in error.text
-        if not is_put_refused and ACROSS_KEY_GROUPS not in error.text:
+        is_put_refused = error.status == HTTPStatus.FORBIDDEN and error.kind not in UNKNOWN_TOKEN_KINDS
+        if not is_put_refused and error.kind is not ErrorKind.ACROSS_KEY_GROUPS:
             raise
     return [pair for key in keys for pair in decode_pairs(client.get(key_path(key), accept=(200, 403, 404)))]
 
@@ -138,12 +140,12 @@ def _is_refused(error: RequestError) -> bool:
     """Return whether a failed write has certainly not been applied."""
     if not isinstance(error, StatusError):
         return False
-    return is_client_status(error.status) or any(text in error.text for text in _NOT_APPLIED)
+    return is_client_status(error.status) or error.kind in _NOT_APPLIED
 
 
 def _translate_refusal(errors: Sequence[Mapping[str, Any]], operations: Sequence[Mapping[str, Any]]) -> SqlError:
     for error in errors:
-        if error["What"].startswith("Permission denied"):
+        if find_kind(error["What"]) in REFUSAL_KINDS:
             return SqlError(State.INSUFFICIENT_PRIVILEGE, error["What"])
     return Conflict(operations[errors[0]["OpIndex"]]["Key"])
 
@@ -151,7 +153,7 @@ def _translate_refusal(errors: Sequence[Mapping[str, Any]], operations: Sequence
 def _translate(error: RequestError) -> SqlError:
     if isinstance(error, StatusError):
         match error.status:
-            case HTTPStatus.BAD_REQUEST if ACROSS_KEY_GROUPS in error.text:
+            case HTTPStatus.BAD_REQUEST if error.kind is ErrorKind.ACROSS_KEY_GROUPS:
                 hint = "Nothing has changed. Change the keys of each ranged prefix in a transaction of their own."
                 return SqlError(State.FEATURE_NOT_SUPPORTED, error.text, hint)
             case HTTPStatus.BAD_REQUEST:

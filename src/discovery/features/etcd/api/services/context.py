@@ -103,7 +103,7 @@ class Context:
         self._header = self._encoded_ids = self._encoded_term = b""
         self._is_starting = True
         """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
-        self._leader_streams: OrderedSet[Call] = OrderedSet()
+        self._streams: OrderedSet[Call] = OrderedSet()
         self.tasks.spawn(keep_running(self._monitor_leader))
 
     async def close(self) -> None:
@@ -118,14 +118,16 @@ class Context:
 
     @contextmanager
     def admit_stream(self, call: Call) -> Iterator[None]:
-        """Admit a stream like `admit`. If it requires a leader, end it when there has been none for a while."""
+        """Admit a stream like `admit`. If it requires a leader, end it when there has been none for a while.
+
+        On a server that is left behind, end every stream, because a watch would miss all further events.
+        """
         self.admit(call)
-        if call.metadata.requires_leader:
-            self._leader_streams.add(call)
+        self._streams.add(call)
         try:
             yield
         finally:
-            self._leader_streams.discard(call)
+            self._streams.discard(call)
 
     def check_read(self, call: Call, key: bytes, range_end: bytes) -> None:
         """Raise `EtcdError` unless the caller may read a range now. A call outlasts the expiry of a token that it has used."""
@@ -145,8 +147,9 @@ class Context:
             timeouts_without_leader += 1
             if timeouts_without_leader >= _ELECTION_TIMEOUTS_WITHOUT_LEADER:
                 self._is_starting = False
-                for call in list(self._leader_streams):
-                    call.fail(EtcdError(errors.NO_LEADER))
+                for call in list(self._streams):
+                    if call.metadata.requires_leader or self.backend.is_left_behind:
+                        call.fail(EtcdError(errors.NO_LEADER))
 
     # --- Responses ---
 

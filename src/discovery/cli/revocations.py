@@ -1,0 +1,83 @@
+"""What can remain of a token after its deletion, as text for the operator."""
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from discovery.acl.identities import GLOBAL_MANAGEMENT
+from discovery.cli.client import Client, RequestError, StatusError
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.server_members import RELEASE_TAG
+
+_OLDER_RELEASES: Final = ("0.2.", "0.3.")
+_HAS_LEFT: Final = 3
+_COPY_WAIT_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.2
+
+
+def has_management_policy(item: Mapping[str, Any]) -> bool:
+    """Return whether a token or a role of the HTTP API links the policy that grants everything."""
+    return any(policy["ID"] == GLOBAL_MANAGEMENT.id for policy in item.get("Policies") or ())
+
+
+def describe_remains(client: Client) -> str:
+    """Return a note about the ways in which a deleted secret can still work. Raises `RequestError`."""
+    text = (
+        "Note: remove the deleted secret from all configuration files. In acl.tokens.agent_recovery, it still works at that"
+        " agent.\nIn acl.tokens.initial_management, it works again after a rollback to 0.3.0. Older backups still contain it,"
+        " so their restore revives it."
+    )
+    if older := _list_older_servers(client):
+        text += (
+            "\nWarning: the revocation is not complete, because these servers run Consul or an older release:"
+            f" {', '.join(older)}.\nRemove the secret from acl.tokens.initial_management on all servers and restart them. Then"
+            " check with `acl token list` that the token has not returned under another accessor."
+        )
+    return text
+
+
+def describe_copies(client: Client, accessors: Sequence[str]) -> str:
+    """Return a warning about the datacenters that may still have these deleted global tokens, or an empty text."""
+    client = client._replace(stale=False, timeout_seconds=2 * _COPY_WAIT_SECONDS)
+    try:
+        datacenters = client.get("/v1/catalog/datacenters").json()
+    except RequestError as error:
+        return f"Warning: other datacenters may still have a copy, and cannot be listed: {error}"
+    deadline = time.monotonic() + _COPY_WAIT_SECONDS
+    # An unconfirmed deletion in the only datacenter would be a false alarm.
+    asked = datacenters if len(datacenters) > 1 else []
+    if behind := sorted(
+        name for name in asked if not all(_wait_for_deletion(client, name, each, deadline) for each in accessors)
+    ):
+        return (
+            f"Warning: these datacenters have not confirmed the deletion: {', '.join(behind)}. A deleted token can work there"
+            " until they reach the primary datacenter, and stays valid if they are promoted before that. Check them with"
+            " `operator replication status`."
+        )
+    return ""
+
+
+def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline: float) -> bool:
+    """Return whether a datacenter confirms that it lacks a token. One without ACLs has deleted its copies."""
+    while True:
+        try:
+            client.get(f"/v1/acl/token/{accessor}", {"dc": datacenter})
+        except RequestError as error:
+            return isinstance(error, StatusError) and error.kind in (ErrorKind.ACL_OBJECT_MISSING, ErrorKind.ACL_DISABLED)
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_SECONDS)
+
+
+def _list_older_servers(client: Client) -> list[str]:
+    """Return the servers that do not know revocations. Only servers list those of other datacenters."""
+    responses = [client.get("/v1/agent/members", params, accept=(200, 403, 404, 500)) for params in ({}, {"wan": "1"})]
+    members = [member for response in responses if response.status == 200 for member in response.json() or ()]
+    servers = [(each["Name"], each["Tags"]) for each in members if each["Status"] != _HAS_LEFT]
+    return sorted(
+        {
+            name.removesuffix(f".{tags.get('dc')}")
+            for name, tags in servers
+            if tags.get("role") == "consul" and (RELEASE_TAG not in tags or tags[RELEASE_TAG].startswith(_OLDER_RELEASES))
+        }
+    )

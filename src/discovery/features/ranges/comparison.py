@@ -1,0 +1,90 @@
+"""Comparison and repair of the replicas of each range, with the code of the main group (`server/endpoints/comparison.py`)."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.model import methods
+from discovery.model.comparison import DIFFERS, UNKNOWN, ComparedServer, DigestRequest, RepairRequest, StateComparison
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.identifiers import ServerId, join_child_address
+from discovery.model.methods import Method, Reply
+from discovery.model.requests import Request
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import OtherComparison, ServerContext
+from discovery.server.endpoints.comparison import GroupComparer, select_for_repair
+
+from .process.addresses import raft_id
+from .process.calls import bind_method
+from .process.group import RangeGroup
+from .process.group_client import GroupClient
+from .schema import Range, RangeReplica
+from .state import State
+
+_PARALLEL_RANGES: Final = 8
+"""Each comparison takes a thread in the process of each replica, and one for a range without a leader waits for seconds."""
+
+
+def install_replica(group: RangeGroup, restart: Callable[[], Awaitable[None]]) -> None:
+    """Add the endpoints of a replica. `restart` makes it start again without its log."""
+    host = group.host
+
+    def find_replica(server_id: ServerId) -> RangeReplica | None:
+        row = host.table.find_range(group.range_id)
+        return next((each for each in (row.replicas if row else ()) if raft_id(each.id) == server_id), None)
+
+    def name_of(server_id: ServerId) -> str:
+        return (replica.server_name if (replica := find_replica(server_id)) else "") or server_id
+
+    async def send(server_id: ServerId, method: Method[DigestRequest, Reply], request: DigestRequest) -> Reply:
+        if (replica := find_replica(server_id)) is None or replica.server not in host.servers:
+            raise NoLeader("its address is unknown")
+        address = join_child_address(host.servers[replica.server], replica.process)
+        reply: Reply = await host.groups.call_process(address, bind_method(method, group.range_id), request)
+        return reply
+
+    comparer = GroupComparer(group, send=send, name_of=name_of, restart=restart)
+
+    async def compare(_request: Request) -> StateComparison:
+        async with comparer.lock:
+            return await comparer.compare()
+
+    async def repair(request: RepairRequest) -> ComparedServer:
+        async with comparer.lock:
+            comparison = await comparer.compare()
+            target = select_for_repair(comparison, request.node)
+            await comparer.rebuild(comparison, target.id)
+        return target
+
+    group.add_endpoint(methods.OPERATOR_STATE_COMPARE, compare, rule=SERVERS_ONLY)
+    group.add_endpoint(methods.OPERATOR_STATE_REPAIR, repair, rule=SERVERS_ONLY)
+
+
+def install_server(server: ServerContext, groups: GroupClient) -> None:
+    """Include the ranges in the comparisons of the main leader."""
+    limit = asyncio.Semaphore(_PARALLEL_RANGES)
+
+    async def compare(row: Range) -> OtherComparison:
+        holders: dict[str, str] = {raft_id(each.id): each.server for each in row.replicas}
+        try:
+            async with limit:
+                result = await groups.call(row.id, methods.OPERATOR_STATE_COMPARE, Request())
+        except DiscoveryError as error:
+            result = StateComparison(servers=[ComparedServer(id=each, status=UNKNOWN, reason=error.text) for each in holders])
+        replicas = [each for each in result.servers if each.id in holders]
+
+        async def repair(server_id: str) -> None:
+            for each in replicas:
+                if holders[each.id] == server_id and each.status == DIFFERS:
+                    await groups.call(row.id, methods.OPERATOR_STATE_REPAIR, RepairRequest(node=each.id))
+
+        servers = [replace(each, id=holders[each.id]) for each in replicas]
+        return OtherComparison(f"range {row.id}", replace(result, servers=servers), repair)
+
+    async def compare_all() -> list[OtherComparison]:
+        rows = server.store.feature(State).table.ranges
+        return await asyncio.gather(*(compare(row) for row in rows if row.span and not row.phase))
+
+    server.compare_other_groups = compare_all

@@ -1,0 +1,70 @@
+"""Kinds of errors. Code decides by the kind of an error, because its text may quote names that a client has chosen.
+
+An error gets its kind where it is raised. RPC replies carry the kind, and an agent that forwards an error keeps it. For errors
+that arrive without a kind, see `error_texts`.
+"""
+
+from enum import StrEnum, auto
+
+
+class ErrorKind(StrEnum):
+    """Cause of an error that some caller handles in a special way. Agents send these names, so a released one never changes."""
+
+    OTHER = auto()
+    """Any other error, including one whose kind only a later release knows."""
+
+    # --- Availability ---
+    NO_LEADER = auto()
+    """The request was not executed, so an agent may repeat it."""
+    OUTCOME_UNKNOWN = auto()
+    NO_SERVERS = auto()
+    SERVER_UNREACHABLE = auto()
+    NO_PATH_TO_DATACENTER = auto()
+    REQUEST_LIMIT = auto()
+    LEADER_REQUEST_LIMIT = auto()
+    CERTIFICATE_LIMIT = auto()
+
+    # --- Access ---
+    PERMISSION_DENIED = auto()
+    TOKEN_UNKNOWN = auto()
+    TOKEN_UNCHECKED = auto()
+    """Temporary refusal by an agent that cannot find out whether the token is valid."""
+    ACL_OBJECT_MISSING = auto()
+    """The token, policy, role, auth method or binding rule that the request names does not exist."""
+    NEEDS_BOOTSTRAP = auto()
+    ALREADY_BOOTSTRAPPED = auto()
+    ACL_DISABLED = auto()
+    ENDPOINT_BLOCKED = auto()
+
+    # --- What a server does not support ---
+    UNKNOWN_METHOD = auto()
+    CAPABILITY_UNAVAILABLE = auto()
+    MESH_DISABLED = auto()
+    UNKNOWN_ENTRY_KIND = auto()
+    MERGE_UNSUPPORTED = auto()
+    """Release 0.3.0 refuses `MergeCentralConfig`."""
+    NEEDS_INTENTION_ID = auto()
+    """Consul 1.8 cannot select an intention by the names of its services."""
+
+    # --- Batches ---
+    METHOD_NOT_BATCHED = auto()
+    MALFORMED_BATCH = auto()
+    SEND_ALONE = auto()
+
+    # --- Contents of a request ---
+    QUERY_NOT_FOUND = auto()
+    INTENTION_NOT_FOUND = auto()
+    NOT_REGISTERED = auto()
+    INDEX_STALE = auto()
+    """A check-and-set in a transaction has failed."""
+    INVALID_ARCHIVE = auto()
+    INVALID_ARGUMENT = auto()
+    """Mistake of the client that Consul's servers report without a status."""
+    ACROSS_KEY_GROUPS = auto()
+
+
+UNKNOWN_TOKEN_KINDS = frozenset({ErrorKind.TOKEN_UNKNOWN, ErrorKind.ACL_OBJECT_MISSING, ErrorKind.NEEDS_BOOTSTRAP})
+REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED}
+"""Kinds that refuse a request because of a token. Their status is 403."""
+UNAVAILABLE_KINDS = frozenset({ErrorKind.CAPABILITY_UNAVAILABLE, ErrorKind.UNKNOWN_METHOD})
+"""Kinds which show that a server is too old for a request."""

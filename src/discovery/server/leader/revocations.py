@@ -1,0 +1,139 @@
+"""Records of revoked management secrets, which keep a leader from creating `acl.tokens.initial_management` again.
+
+A leader creates that token if no token has its secret, so it must tell a revoked secret from a new one. It does not know the
+files of the other servers, and files change. So it records each management token before it deletes it or removes its policy.
+
+A record is a role without permissions, whose ID is a hash of the secret. Its description is the accessor of the token that may
+still have this secret, if there is one. Clients cannot create, change or delete such a role, and the HTTP API does not list it.
+
+A table of its own would not work: servers of release 0.3.0 would drop it, or could not read the log. A role stays in their
+snapshots, is copied to each secondary datacenter, and is part of an export to Consul.
+
+Records of secrets that are known to be configured are permanent. Of the others only the newest remain, because programs such as
+Vault may create and delete management tokens all day.
+"""
+
+import asyncio
+import hashlib
+import logging
+import uuid
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.acl.identities import GLOBAL_MANAGEMENT
+from discovery.model import commands as c
+from discovery.model.acl import REVOCATION_PREFIX, AclRole, TokenRow
+from discovery.server.replication.replica import Replica
+from discovery.state.acl import with_hash
+from discovery.state.store import StateStore
+from discovery.tasks import in_batches
+from discovery.telemetry import fields
+
+from . import propose
+
+INITIAL_DESCRIPTION: Final = "Initial Management Token"
+_INITIAL_DESCRIPTIONS: Final = (INITIAL_DESCRIPTION, "Master Token")
+"""Descriptions that leaders give to the configured token, including those of Consul."""
+_PERMANENT_PREFIX: Final = f"{REVOCATION_PREFIX}configured-"
+MAX_RECENT: Final = 1000
+_HASH_ROUNDS: Final = 20_000
+"""A configured secret can be any text, so a fast hash would let its reader test many guesses."""
+
+
+class Revocations:
+    """Records as the leader uses them. `secret` is the configured one of this server. Writes raise `DiscoveryError`."""
+
+    def __init__(self, replica: Replica, store: StateStore, *, secret: str, is_primary: bool, log: logging.Logger) -> None:
+        self._replica = replica
+        self._store = store
+        self._secret = secret
+        self._is_primary = is_primary
+        self._log = log
+        self._permanent: dict[str, AclRole] = {}
+        """Permanent records that this server has seen as leader. It writes them again after a restore."""
+
+    async def record(self, token: TokenRow, *, is_deleted: bool = True) -> None:
+        """Record a token that is about to be deleted or to lose its policy, if a server may have its secret in a file."""
+        is_configured = token.secret == self._secret or token.description in _INITIAL_DESCRIPTIONS
+        if not is_configured and (not self._is_primary or token.auth_method or GLOBAL_MANAGEMENT.id not in token.policies):
+            return
+        key = await _compute_id(token.secret)
+        await self._replica.finish_entry()
+        prefix = _PERMANENT_PREFIX if is_configured or key in self._permanent else REVOCATION_PREFIX
+        await self._write(AclRole(id=key, name=prefix + key, description="" if is_deleted else token.accessor))
+        recent = sorted((each for each in self._list() if not is_permanent(each)), key=lambda each: each.modify_index)
+        if oldest := recent[:-MAX_RECENT]:
+            await propose(self._replica, c.AclDelete(roles=[each.id for each in oldest]))
+        if token.secret == self._secret:
+            self.report()
+
+    async def allow(self, token: TokenRow) -> None:
+        """Keep `enforce` from deleting a token that a client has written on purpose with a revoked secret."""
+        if token.description not in _INITIAL_DESCRIPTIONS:
+            return
+        key = await _compute_id(token.secret)
+        await self._replica.finish_entry()
+        record = self._store.acl.roles.rows.get(key)
+        # A deletion of the token may have been recorded meanwhile.
+        if record is not None and record.description != token.accessor and token.accessor in self._store.acl.tokens.rows:
+            await self._write(replace(record, description=token.accessor))
+
+    async def is_secret_revoked(self) -> bool:
+        """Return whether the configured secret has a record, and make that record permanent."""
+        if not self._list():
+            return False
+        key = await _compute_id(self._secret)
+        await self._replica.finish_entry()
+        record = self._store.acl.roles.rows.get(key)
+        if record is not None and not is_permanent(record):
+            await self._write(replace(record, name=_PERMANENT_PREFIX + record.id))
+        return record is not None
+
+    def report(self) -> None:
+        """Tell the operator that the configured secret is revoked."""
+        self._log.warning(
+            "the secret in acl.tokens.initial_management is revoked: remove or replace it in the files of all servers, because"
+            " release 0.3.0 or a new cluster would accept it again. If you have no management token, run `discovery acl reset`"
+        )
+
+    async def enforce(self) -> None:
+        """Write the records that a restore has dropped, and delete the configured tokens that exist despite a record.
+
+        Those come from a leader of an older release, or are the outdated copies of a promoted secondary datacenter.
+        """
+        await self._replica.finish_entry()
+        dropped = [each for each in self._permanent.values() if each.id not in self._store.acl.roles.rows]
+        self._permanent |= {each.id: each for each in self._list() if is_permanent(each)}
+        if not self._is_primary or not (dropped or self._list()):
+            return
+        rows = list(self._store.acl.tokens.rows.values())
+        initial = [row async for batch in in_batches(rows) for row in batch if row.description in _INITIAL_DESCRIPTIONS]
+        accessors = {await _compute_id(token.secret): token.accessor for token in initial}
+        for record in dropped:
+            # A token of the backup remains, because it may be the only one with which the operator can continue.
+            await self._write(replace(record, description=accessors.get(record.id, "")))
+        await self._replica.finish_entry()
+        for record in self._list():
+            if (accessor := accessors.get(record.id)) and accessor != record.description:
+                await propose(self._replica, c.AclDelete(tokens=[accessor]))
+                self._log.warning("management token deleted, because its secret is revoked", extra=fields(accessor=accessor))
+
+    def _list(self) -> list[AclRole]:
+        return [role for role in self._store.acl.roles.rows.values() if role.name.startswith(REVOCATION_PREFIX)]
+
+    async def _write(self, record: AclRole) -> None:
+        await propose(self._replica, c.AclSet(roles=[with_hash(record)]))
+        await self._replica.finish_entry()
+        if is_permanent(record):
+            self._permanent[record.id] = record
+
+
+def is_permanent(role: AclRole) -> bool:
+    """Return whether a role is the record of a secret that a server is known to have had in its configuration."""
+    return role.name.startswith(_PERMANENT_PREFIX)
+
+
+async def _compute_id(secret: str) -> str:
+    digest = await asyncio.to_thread(hashlib.pbkdf2_hmac, "sha256", secret.encode(), b"revoked secret", _HASH_ROUNDS, 16)
+    return str(uuid.UUID(bytes=digest))

@@ -1,0 +1,67 @@
+"""The condition of a replica: whether its state follows the log of the leader, and which reads it therefore allows.
+
+Messages from the leader do not prove that a state is current. A follower still receives them while its disk is full, or after
+it has failed to apply an entry. So `Replica.condition` combines all causes into one value, and each path of reads decides by it.
+
+The first row whose cause holds is the condition:
+
+| condition    | cause                                                        | stale reads    | tokens         | frozen |
+|--------------|--------------------------------------------------------------|----------------|----------------|--------|
+| STOPPED      | The server shuts down, or has had a fatal error.             | refused        | refused        |        |
+| CATCHING_UP  | It loads a snapshot of the leader.                           | leader         | refused        |        |
+| CANNOT_APPLY | An entry has raised an exception.                            | leader, or own | leader, or own | yes    |
+| NEW          | It started without a log, and has not had a leader.          | refused        | own            |        |
+| STARTING     | It has no leader, and has not replayed its log.              | refused        | refused        |        |
+| STALLED      | It has not replayed its log, and its disk is full.           | leader         | refused        | yes    |
+| CATCHING_UP  | It replays its log, or the leader rebuilds it.               | leader         | refused        |        |
+| DISK_FULL    | It does not lead, and its disk is full.                      | leader, or own | leader, or own | yes    |
+| DISK_HANGS   | It does not lead, and a write has taken `HANG_SECONDS`.      | leader, or own | leader, or own | yes    |
+| CURRENT      | None of these. It applies all that it receives.              | own            | own            |        |
+
+"Own" is the state of this replica. "Leader, or own" uses it only if no leader replies, and the reply then has its true age. For
+tokens, `acl.down_policy` must allow that, and no leader may have continued to work after the state froze, because it may have
+revoked them (`Replica.find_token_source`). A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
+A CURRENT replica may have lost its leader, and `Replica.last_contact` tells for how long.
+
+A *frozen* state stays behind until an operator or the disk acts. All watches fire when that begins, so that no cache or blocking
+query keeps waiting for a change. A frozen replica serves no subscriptions, and leaves all reads that are not stale to the leader.
+
+Example:
+
+1. A follower fails to apply entry 70. It becomes CANNOT_APPLY, and its blocking queries return.
+2. The leader deletes a token with entry 71. The follower stores that entry, but does not apply it.
+3. A client sends a stale read with the token to the follower. The leader executes the read, and refuses the token.
+4. A minute later, the other servers fail. The follower now accepts no token. Without access control lists, it would answer
+   stale reads itself, with a last contact of over a minute.
+"""
+
+import enum
+from typing import Literal
+
+Source = Literal["own", "leader", "leader, or own", "refused"]
+"""State that answers a read."""
+
+
+class Condition(enum.Enum):
+    """Row of the table above. `reason` is for operators. Followers report the name to the leader, so it must not change."""
+
+    STOPPED = "it has stopped", "refused", "refused", False
+    CANNOT_APPLY = "it cannot apply an entry of its log", "leader, or own", "leader, or own", True
+    NEW = "it has not had a leader yet", "refused", "own", False
+    STARTING = "it needs a leader to apply its log", "refused", "refused", False
+    STALLED = "its disk is full, and it has not applied its log", "leader", "refused", True
+    CATCHING_UP = "it is still applying its log or a snapshot", "leader", "refused", False
+    DISK_FULL = "its disk is full", "leader, or own", "leader, or own", True
+    DISK_HANGS = "a write to its disk hangs", "leader, or own", "leader, or own", True
+    CURRENT = "", "own", "own", False
+
+    def __init__(self, reason: str, stale_reads: Source, tokens: Source, is_frozen: bool) -> None:
+        self.reason = reason
+        self.stale_reads = stale_reads
+        self.tokens = tokens
+        self.is_frozen = is_frozen
+
+    @property
+    def lacks_state(self) -> bool:
+        """Whether the state may be older than it has been before, so that its size and its content prove nothing."""
+        return self.tokens == "refused"

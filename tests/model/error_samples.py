@@ -1,0 +1,56 @@
+"""Texts of errors as Consul and release 0.3.0 write them, by the name of their kind."""
+
+from typing import Final
+
+ERROR_SAMPLES: Final = {
+    "no_leader": [
+        "No cluster leader",
+        "No cluster leader (1 of 3 voters)",
+        "rpc error getting client: 10.0.0.1:8300: No cluster leader",
+    ],
+    "outcome_unknown": ["leadership lost while committing log"],
+    "no_servers": ["No known Consul servers"],
+    "server_unreachable": ["rpc error getting client: failed to get conn: EOF"],
+    "no_path_to_datacenter": ["No path to datacenter"],
+    "request_limit": [
+        "rate limit exceeded, try again later or against a different server",
+        "rate limit exceeded, try a different server",
+        "RPC rate limit exceeded",
+    ],
+    "leader_request_limit": ["rate limit exceeded for operation that can only be performed by the leader, try again later"],
+    "certificate_limit": ["Rate limit reached, try again later"],
+    "permission_denied": [
+        "Permission denied",
+        "Permission denied: anonymous token lacks permission 'key:read' on \"ACL not found\"",
+    ],
+    "token_unknown": ["ACL not found", "token has expired: ACL not found"],
+    "token_unchecked": ["Permission denied: the token cannot be checked, because no server responds (No cluster leader)."],
+    "acl_object_missing": ["binding rule does not exist: ACL not found", 'ACL not found: auth method "k8s" not found'],
+    "needs_bootstrap": ["ACL system must be bootstrapped before making any requests that require authorization: ACL not found"],
+    "already_bootstrapped": ["ACL bootstrap no longer allowed (reset index: 15)"],
+    "acl_disabled": ["ACL support disabled"],
+    "endpoint_blocked": ["Endpoint is blocked by agent configuration"],
+    "unknown_method": ["rpc: can't find method Health.Subscribe", "rpc: can't find service History.Read"],
+    "capability_unavailable": ['feature "origin" is not available until all servers support it: upgrade and start these servers'],
+    "mesh_disabled": ["Connect must be enabled in order to use this endpoint"],
+    "unknown_entry_kind": ["invalid config entry kind: mesh", "invalid config entry kind: ACL not found"],
+    "merge_unsupported": ["MergeCentralConfig True is not supported: read a proxy"],
+    "needs_intention_id": [
+        "Invalid Intention operation 'upsert'",
+        "Intention lookup failed: index error: UUID must be 36 characters",
+    ],
+    "method_not_batched": ["rpc: can't find method  for batches"],
+    "malformed_batch": ["batch with a malformed write: truncated"],
+    "send_alone": ["rpc: send this read in a call of its own"],
+    "query_not_found": ["Query not found"],
+    "intention_not_found": ["Intention not found"],
+    "not_registered": ["Unknown service 'web'", "Unknown check ID 'ttl'"],
+    "index_stale": ['failed to set check "c" on node "n1", index is stale'],
+    "invalid_archive": ["failed to read snapshot file: EOF"],
+    "invalid_argument": [
+        "Invalid access level for key resource: x",
+        "failed intention lookup: index error: UUID must be 36 characters",
+    ],
+    "across_key_groups": ["Invalid transaction: a transaction cannot span key groups, and it has two"],
+}
+ERROR_TEXTS: Final = [text for texts in ERROR_SAMPLES.values() for text in texts]
