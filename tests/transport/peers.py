@@ -8,7 +8,12 @@ import pytest
 
 
 def find(program: str) -> str | None:
-    """Return the path of a program, or None. Search PATH, the folder in PEERS, and the one that `get-peers` installs to."""
+    """Return the path of a program, or None. Search PATH, the folder in PEERS, and the one that `get-peers` installs to.
+
+    The variable CONSUL_PROGRAM selects a release of Consul by its path.
+    """
+    if program == "consul" and (selected := os.environ.get("CONSUL_PROGRAM")):
+        return str(Path(selected).resolve(strict=True))
     for folder in (os.environ.get("PATH"), os.environ.get("PEERS"), Path.home() / ".cache/discovery-peers/usr/bin"):
         path = shutil.which(program, path=str(folder)) if folder else None
         if path:
