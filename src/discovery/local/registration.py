@@ -58,7 +58,7 @@ def prepare_service(
         return prepared
     previous = registered.get(sidecar_id(prepared[0].service_id))
     used_ports = {entry.service.port for entry in registered.values()} | set(reserved_ports)
-    port = previous.service.port if previous is not None and previous.sidecar else 0
+    port = previous.service.port if previous is not None else 0
     sidecar = create_sidecar(spec, spec.connect.sidecar_service, settings, used_ports, port)
     return [*prepared, PreparedService(sidecar, _prepare_checks(sidecar, source, settings), True)]
 

@@ -216,9 +216,9 @@ class LocalState:
         for service in prepared:
             self._register(service)
             self._registered_at[service.service_id] = self._wall()
-        if replace_existing_checks:
-            new_ids = {check.check_id for check in prepared[0].checks}
-            for check_id in set(self._registry.check_ids_of(prepared[0].service_id)) - new_ids:
+        for service in prepared if replace_existing_checks else ():
+            new_ids = {check.check_id for check in service.checks}
+            for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
                 if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
                     self.remove_check(check_id)
 

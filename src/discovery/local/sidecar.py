@@ -4,6 +4,7 @@ Source: Consul documentation, "sidecar service registration".
 """
 
 from collections.abc import Collection, Mapping
+from itertools import chain
 from types import NoneType, UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
@@ -31,8 +32,8 @@ def create_sidecar(
 ) -> ServiceSpec:
     """Return the sidecar of `parent` that `shorthand` describes.
 
-    `used_ports` are the ports of other services. `current_port` is the port of an earlier registration of this sidecar, or 0.
-    Raises `InvalidRequest`, or `InvalidRequest` if no port is free.
+    `used_ports` are the ports of the registered services. `current_port` is that of an earlier registration of this sidecar,
+    or 0. Raises `InvalidRequest`, also if no port is free.
     """
     spec = _convert(shorthand, ServiceSpec, "SidecarService")
     assert isinstance(spec, ServiceSpec)
@@ -41,21 +42,24 @@ def create_sidecar(
     if spec.connect is not None and spec.connect.sidecar_service is not None:
         raise InvalidRequest(format_errors(["A SidecarService cannot have a nested SidecarService"]))
     service_id = parent.id or parent.name
-    port = find_port(spec) or current_port or _find_free_port(settings, used_ports)
-    has_checks = spec.check is not None or spec.checks
+    port = find_port(spec) or _find_free_port(settings, {*used_ports} - {current_port} | {find_port(parent)}, current_port)
+    address = spec.address or ("" if spec.socket_path else parent.address)
+    proxy = _fill_proxy(parent, spec.proxy or Proxy())
+    default_checks = _list_default_checks(service_id, address or proxy.local_service_address, port, spec.socket_path)
     return msgspec.structs.replace(
         spec,
         id=sidecar_id(service_id),
         kind=spec.kind or CONNECT_PROXY,
         name=spec.name or f"{parent.name}-sidecar-proxy",
+        address=address,
         port=spec.port if spec.ports or spec.socket_path else port,
         locality=spec.locality or parent.locality,
         tags=spec.tags or parent.tags,
         meta=spec.meta or parent.meta,
         panic_threshold=spec.panic_threshold or parent.panic_threshold,
         token=spec.token or parent.token,
-        proxy=_fill_proxy(parent, spec.proxy or Proxy()),
-        checks=spec.checks if has_checks else _list_default_checks(service_id, spec.address, port, spec.socket_path),
+        proxy=proxy,
+        checks=spec.checks if list_service_checks(spec) else default_checks,
     )
 
 
@@ -65,8 +69,7 @@ def _fill_proxy(parent: ServiceSpec, proxy: Proxy) -> Proxy:
         destination_service_name=proxy.destination_service_name or parent.name,
         destination_service_id=proxy.destination_service_id or parent.id or parent.name,
     )
-    socket_path = proxy.local_service_socket_path or parent.socket_path
-    if socket_path and not (proxy.local_service_address or proxy.local_service_port):
+    if socket_path := proxy.local_service_socket_path or ("" if proxy.local_service_port else parent.socket_path):
         return msgspec.structs.replace(proxy, local_service_socket_path=socket_path)
     return msgspec.structs.replace(
         proxy,
@@ -92,10 +95,10 @@ def list_omitted_checks(sidecar: NodeService, token: str) -> list[CheckSpec]:
     return list_service_checks(ServiceSpec(id=sidecar.id, name=sidecar.service, token=token, checks=checks))
 
 
-def _find_free_port(settings: Settings, used_ports: Collection[int]) -> int:
+def _find_free_port(settings: Settings, used_ports: Collection[int], preferred: int) -> int:
     first, last = settings.sidecar_min_port, settings.sidecar_max_port
-    for port in range(first, last + 1):
-        if port not in used_ports:
+    for port in chain((preferred,), range(first, last + 1)):
+        if first <= port <= last and port not in used_ports:
             return port
     raise InvalidRequest(f"no port provided for sidecar_service and none left in the configured range [{first}, {last}]")
 
