@@ -91,11 +91,9 @@ def _parse_lock_delay(value: object) -> int:
 
 
 def _select_deprecated_checks(body: SessionBody) -> list[str] | None:
-    """Return the checks from the field `Checks`, which `NodeChecks` replaced."""
-    checks = body.checks
-    if body.node_checks is not msgspec.UNSET or not isinstance(checks, list) or checks == [SERF_CHECK_ID]:
-        return None
-    return checks or None
+    """Return the checks from the older field `Checks`. They apply in addition to `NodeChecks`."""
+    is_repeated = body.checks == [SERF_CHECK_ID] and SERF_CHECK_ID in (_select_node_checks(body) or ())
+    return None if is_repeated or not isinstance(body.checks, list) else body.checks or None
 
 
 def _select_node_checks(body: SessionBody) -> list[str] | None:
