@@ -9,8 +9,9 @@ import socket
 import ssl
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -294,9 +295,8 @@ def test_snapshot_is_complete_if_the_server_closes_while_reading_is_paused(certi
         plain = listener.accept()[0]
         plain.recv(1)
         with context.wrap_socket(plain, server_side=True) as connection:
-            request = connection.recv(1000)
-            while not request[1:]:
-                request += connection.recv(1000)
+            while connection.recv(1000):
+                pass
             connection.sendall(b"\x80")
             is_started.wait()
             connection.sendall(archive)
@@ -315,6 +315,42 @@ def test_snapshot_is_complete_if_the_server_closes_while_reading_is_paused(certi
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(save_snapshot(dialer, address, sink, datacenter="dc1", token="", stale=False))
     assert sink.data == archive
+
+
+@pytest.mark.parametrize("create_loop", [uvloop.new_event_loop, asyncio.new_event_loop], ids=["uvloop", "asyncio"])
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize("size", [10, 3_000_000])
+def test_snapshot_requests_reach_a_server_that_waits_for_their_end(
+    certificates: Certificates, create_loop: Callable[[], asyncio.AbstractEventLoop], version: ssl.TLSVersion, size: int
+) -> None:
+    """Consul's followers forward a request only then."""
+    archive, requests = gzip.compress(bytes(size), 0), []
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*certificates.server)
+    context.maximum_version = version
+
+    def serve(listener: socket.socket) -> None:
+        for reply in (b"\x80" + archive, b"\x80"):
+            plain = listener.accept()[0]
+            plain.recv(1)
+            with context.wrap_socket(plain, server_side=True) as connection:
+                requests.append(b"".join(iter(partial(connection.recv, 1 << 16), b"")))
+                connection.sendall(reply)
+                with suppress(OSError):
+                    connection.unwrap()
+
+    async def save_and_restore(address: str) -> None:
+        dialer = Dialer(certificates.tls(None, verify_outgoing=True))
+        async with asyncio.timeout(30):
+            await save_snapshot(dialer, address, sink, datacenter="dc1", token="", stale=False)
+            await restore_snapshot(dialer, address, iterate(archive), datacenter="dc1", token="")
+
+    sink = MemorySink()
+    with socket.create_server(("127.0.0.1", 0)) as listener, asyncio.Runner(loop_factory=create_loop) as runner:
+        threading.Thread(target=serve, args=(listener,), daemon=True).start()
+        runner.run(save_and_restore(f"127.0.0.1:{listener.getsockname()[1]}"))
+    assert sink.data == archive
+    assert requests[1].endswith(archive)
 
 
 async def test_reloaded_certificate_applies_to_new_connections(certificates: Certificates) -> None:

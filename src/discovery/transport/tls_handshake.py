@@ -114,10 +114,14 @@ class _AlertingSession(ssl.SSLObject):
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         """Return decrypted data. On a snapshot connection, treat the client's `close_notify` as if no data had arrived yet.
 
-        Consul's agents send it after their request, and then wait for the reply. The event loop would close both directions.
+        Agents send it after their request, and then wait for the reply. The event loop would close both directions.
         It may arrive together with the type byte, before the connection has its protocol.
         """
-        data = super().read(len, buffer)
+        try:
+            data = super().read(len, buffer)
+        except ssl.SSLZeroReturnError:
+            # This side has sent its `close_notify` first. After an error, the event loop would drop the data that it just read.
+            return b""
         if not data:
             if self._type_byte == SNAPSHOT:
                 raise ssl.SSLWantReadError

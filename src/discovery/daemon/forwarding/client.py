@@ -359,10 +359,7 @@ class ClientMode:
         server = self._preferred_server()
         if datacenter == self._datacenter:
             (await self.identities.resolve(token)).require(ACL, Access.WRITE)
-        is_consul = await as_discovery_errors(self._pool.is_consul(server))
-        await as_discovery_errors(
-            restore_snapshot(self.dialer, server, archive, datacenter=datacenter, token=token, is_consul=is_consul)
-        )
+        await as_discovery_errors(restore_snapshot(self.dialer, server, archive, datacenter=datacenter, token=token))
 
     def _preferred_server(self) -> str:
         address = self._servers.first()

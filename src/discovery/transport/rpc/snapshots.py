@@ -3,6 +3,9 @@
 The client sends a `SnapshotRequest`, and to restore also the archive. The server sends a `SnapshotReply`, and to save also the
 archive, and then closes the connection. An archive ends with its gzip stream. So the receiver also notices a broken transfer.
 Agents that forward an archive pass it on as fast as the receiver takes it, and store nothing.
+
+The client ends its output after every request. Consul waits for that before a restore, and whenever it forwards a request to
+its leader or to another datacenter.
 """
 
 import asyncio
@@ -105,9 +108,7 @@ async def save_snapshot(dialer: Dialer, address: str, sink: ArchiveSink, *, data
     request = SnapshotRequest(allow_stale=stale, datacenter=datacenter, op=_SAVE, token=token, wants_keepalive=True)
     connection = await _dial(dialer, address)
     try:
-        connection.transport.write(go_msgpack.encode(request))
-        if connection.transport.can_write_eof():
-            connection.transport.write_eof()
+        connection.end_output(go_msgpack.encode(request))
         await sink.start(await _read_reply(connection, address, REPLY_TIMEOUT_SECONDS))
         try:
             async for chunk in _read_to_end(connection.iterate_chunks(REPLY_TIMEOUT_SECONDS)):
@@ -126,9 +127,8 @@ async def restore_snapshot(
     datacenter: str,
     token: str,
     reply_timeout: float = REPLY_TIMEOUT_SECONDS,
-    is_consul: bool = False,
 ) -> None:
-    """Make the server at `ip:port` replace its state by that of an archive. `is_consul`: the server is Consul.
+    """Make the server at `ip:port` replace its state by that of an archive.
 
     Raises `RpcError`, `NoReply`, and `RequestFailed` if the archive is damaged.
     """
@@ -141,11 +141,8 @@ async def restore_snapshot(
                 break
             with contextlib.suppress(ConnectionError):
                 await connection.write(chunk)
-        if not connection.closing and connection.transport.can_write_eof():
-            connection.transport.write_eof()
-        elif is_consul and not (connection.closing or connection.has_replied):
-            # Consul reads until the end of the data. Our servers need no end, and it would hide their keepalives.
-            await connection.end_tls_output()
+        if not connection.closing:
+            connection.end_output()
         await _read_reply(connection, address, reply_timeout)
     finally:
         connection.transport.abort()
@@ -259,18 +256,22 @@ class _ClientConnection(_StreamConnection):
         super().__init__()
         self.has_replied = False
 
-    async def end_tls_output(self) -> None:
-        """Send `close_notify`, which the event loop does not offer. The reply can be read when the server has closed."""
-        self._tls = tls = self.transport.get_extra_info("ssl_object")
+    def end_output(self, last: bytes = b"") -> None:
+        """Send `last`, and tell the server that no more data follows. The reply can still be read."""
+        if self.transport.can_write_eof():
+            self.transport.write(last)
+            self.transport.write_eof()
+            return
+        # The event loop does not offer `close_notify`. It shares a packet with `last`, because Consul's leader does not wait
+        # for it in a save. If it stayed unread, the leader's close would reset the connection and cut off the archive.
+        tls: ssl.SSLObject = self.transport.get_extra_info("ssl_object")
         with contextlib.suppress(ssl.SSLError):
+            if last:
+                tls.write(last)
             tls.unwrap()
         # After it has resumed, the event loop sends what TLS has produced.
         self.transport.pause_reading()
         self.transport.resume_reading()
-        await asyncio.sleep(0)
-        if not self.closing:
-            # It would now drop a reply that arrives together with the server's `close_notify`. `connection_lost` reads it.
-            self.transport.pause_reading()
 
     def data_received(self, data: bytes) -> None:
         self.has_replied = self.has_replied or bool(data.lstrip(_KEEPALIVE))
