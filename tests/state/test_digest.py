@@ -104,7 +104,7 @@ def test_digests_do_not_depend_on_the_history_of_a_server(log: list[tuple[Any, b
     leader, restarted, backup = StateStore(SCHEMA), StateStore(SCHEMA), b""
     for block, restarts in log:
         if block == RECOVERY:
-            list(leader.recover()), list(restarted.recover())
+            list(leader.recover(())), list(restarted.recover(()))
         else:
             if block == BACKUP:
                 block, backup = [c.RestoreChunk("id", backup, last=True, unix_seconds=1.5e9)], encode_snapshot(restarted)

@@ -1,6 +1,6 @@
 """What a feature adds to the replicated state: the class `State` in its module `state`."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
 from typing import Any, NamedTuple, Self
 
@@ -80,8 +80,8 @@ class FeatureState:
         """Prepare the state from a backup to follow `replaced`, in steps. `unix_seconds` is the leader's time, or 0."""
         return iter(())
 
-    def recover(self) -> Iterator[None]:
-        """Prepare the state to continue after the loss of a majority, which may have had later writes, in steps."""
+    def recover(self, survivors: Collection[str]) -> Iterator[None]:
+        """Prepare the state to continue with these server ids, in steps. The lost majority may have had later writes."""
         return iter(())
 
     def release(self) -> Iterator[None]:

@@ -13,7 +13,7 @@ fails, it changes nothing, and its result is the error. Watches fire once, after
 change and the topics to watch for the next one. The store is not thread-safe, except where a method says so.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from types import GeneratorType
 from typing import Any, Final, TypeVar
 
@@ -261,10 +261,10 @@ class StateStore:
         self._add_keys_to_feed(keys_in_feed)
         yield from self._fire_watches()
 
-    def recover(self) -> Iterator[None]:
+    def recover(self, survivors: Collection[str]) -> Iterator[None]:
         """Apply the log entry of a recovery without a majority, in steps. It takes no state index."""
         for state in list(self._database.features.values()):
-            yield from state.recover()
+            yield from state.recover(survivors)
 
     def _add_handler(self, kind: type) -> Handler:
         """Return the handler for the first command of a type, and record that the state now needs its capability."""

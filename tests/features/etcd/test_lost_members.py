@@ -1,5 +1,6 @@
 """Members that have lost their data, and `force-new-cluster`, in virtual time."""
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -64,6 +65,30 @@ def test_survivor_names_the_members_that_have_returned_without_data(members: lis
         member.start()
     addresses = ", ".join(sorted(f"{member.address}:2380" for member in wiped))
     survivor.wait_for_log(f'may lose writes: reason="3 of 3 voters reachable; no vote because the log was lost: {addresses}"')
+
+
+def test_recovery_removes_the_added_members_that_did_not_survive(members: list[Member]) -> None:
+    first, second, third = members
+    for member in (second, third):
+        first.wait_for("cluster/member/remove", ID=first.list_members()[member.name]["ID"])
+        add_again(first, member)
+        first.wait_for_members(members)
+    second.wait_for("cluster/member/add", peerURLs=["http://127.0.0.1:1"], isLearner=True)
+    member_id = second.list_members()["b"]["ID"]
+    for member in members:
+        member.kill()
+    peers = [{"id": (second.data_dir / "node-id").read_text().strip(), "address": f"{second.address}:2380"}]
+    (second.data_dir / "raft/peers.json").write_text(json.dumps(peers))
+    second.start()
+    assert {name: each["ID"] for name, each in second.list_members().items()} == {"b": member_id}
+    # A restart applies the entry of the recovery again, which must not affect later members.
+    second.wait_for("cluster/member/add", peerURLs=[third.settings["initial-advertise-peer-urls"]])
+    restart_with_flag(second, is_set=False)
+    second.write("restarted")
+    third.wipe()
+    third.start()
+    second.wait_for_members([second, third])
+    assert second.list_members()["c"]["ID"] == third.list_members()["c"]["ID"]
 
 
 def test_flag_that_stays_set_keeps_the_members_that_were_added_since(members: list[Member]) -> None:

@@ -37,6 +37,7 @@ from discovery.raft.messages import (
     Message,
     SnapshotMeta,
     TimeoutNow,
+    decode_configuration,
     encode,
 )
 from discovery.raft.options import Timings
@@ -160,13 +161,15 @@ T = TypeVar("T")
 
 
 class _Application:
-    """Execution of an entry, which may take several passes. `commands` is None for a forced configuration."""
+    """Execution of an entry, which may take several passes."""
 
     __slots__ = ("results", "steps")
 
-    def __init__(self, store: StateStore, commands: Sequence[c.Command] | None) -> None:
+    def __init__(self, store: StateStore, content: Sequence[c.Command] | Configuration) -> None:
         self.results: list[Result] = []
-        self.steps = store.recover() if commands is None else store.apply_in_steps(commands, self.results)
+        self.steps = (
+            store.recover(content.ids()) if isinstance(content, Configuration) else store.apply_in_steps(content, self.results)
+        )
 
 
 class Replica:
@@ -933,7 +936,7 @@ class Replica:
             if self._application is None:
                 self.hooks.configuration_changed(self._raft.configuration)
             if is_forced(entry, self._raft.term_at(entry.index - 1) or 0):
-                self._application = self._application or _Application(self._store, None)
+                self._application = self._application or _Application(self._store, decode_configuration(entry.data))
                 return self._continue_application(entry, deadline)
         elif self.is_leader and entry.term == self._raft.term:
             self._ready_term = entry.term

@@ -253,8 +253,10 @@ class ServerBackend:
             self._forwarding_ended.set()
 
     async def _try_barrier(self) -> None:
-        # Clients must not see or change the members before `force-new-cluster` has removed the old ones.
+        # Clients must not see or change the members before `force-new-cluster` or a recovery has removed the old ones.
         if self.membership.dropped is not None or not await self._confirm_consistency():
+            raise NoLeader
+        if self._replica.is_leader and self.membership.list_lost():
             raise NoLeader
         self._takeover.require_finished()
         self._has_passed_barrier = True

@@ -220,6 +220,8 @@ class Membership:
             await self._match_placeholder(member, member.server)
         elif member.announcement is None:
             return
+        elif member in self.list_lost():
+            await self._write(o.RemoveMember(member.id))
         elif member.server is None:
             # A host name may get its address only when the member starts.
             addresses = await resolve(member.announcement.peer_urls)
@@ -251,6 +253,14 @@ class Membership:
         """Return whether a server is no longer a member, and must not become one again."""
         is_dropped = any(server.id == server_id for server in self.dropped or ())
         return self._replica.configuration.get(server_id) is None and (is_dropped or self._backend.roster.is_removed(server_id))
+
+    def list_lost(self) -> list[Member]:
+        """Return the added members that a recovery has left without a server, until the log says that they are removed."""
+        lost = self._backend.store.lost_members
+        members = self._backend.roster.members if lost else ()
+        return [
+            each for each in members if not each.server and each.announcement and (each.id, each.announcement.joined_as) in lost
+        ]
 
     async def _remove_dropped(self, dropped: list[Server]) -> None:
         """Record the removal of all other members, also of learners and unstarted ones. This may be repeated."""

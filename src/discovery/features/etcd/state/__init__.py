@@ -1,12 +1,13 @@
 """Replicated data of the etcd API: keys with their history, leases and alarms. No I/O and no protobuf library."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Self
 
 from discovery.features.etcd.schema import ETCD, Etcd
 from discovery.state.features import CoreTables, FeatureState, Handler
 from discovery.state.snapshot import Releasable, Rows
 
+from .roster import derive_id
 from .snapshot import Loader, capture
 from .store import EtcdStore
 
@@ -53,8 +54,11 @@ class State(FeatureState):
         if self.store or replaced.store:
             yield from self._use_store().take_over(replaced.store, unix_seconds)
 
-    def recover(self) -> Iterator[None]:
+    def recover(self, survivors: Collection[str]) -> Iterator[None]:
         if self.store:
+            remaining = set(map(derive_id, survivors))
+            announced = self.store.announcements.values()
+            self.store.lost_members = {(each.member_id, each.joined_as) for each in announced if each.joined_as not in remaining}
             yield from self.store.raise_revision(0)
 
     def release(self) -> Iterator[None]:

@@ -45,6 +45,9 @@ class EtcdStore:
         self.alarms: set[o.Alarm] = set()
         self.members: dict[int, o.PublishMember] = {}
         self.announcements: dict[int, o.Announcement] = {}
+        self.lost_members: set[tuple[int, int]] = set()
+        """`member_id` and `joined_as` of the announcements without a survivor at the last recovery. No command depends on it,
+        and no snapshot has it. The leader removes them with entries of their own, so that servers of all releases agree."""
         self.cluster_id = 0
         """Id of the etcd cluster that this one has taken over, or 0."""
         self.auth = AuthState()
