@@ -119,7 +119,9 @@ def test_virtual_ips_return_to_consul_and_released_ones_stay_unused() -> None:
     rows = [VirtualIp("Web", "240.0.1.2", ("10.96.0.1", "fd00::1")), VirtualIp("db", "240.0.0.7")]
     cursor = [VirtualIpCursor(issued=300, version=1)]
     sections, losses = export_and_import(NEW, {"virtual_ips": rows, "virtual_ip_cursor": cursor})
-    assert (sections["virtual_ips"], sections["virtual_ip_cursor"], losses) == (rows, cursor, [])
+    assert sections["virtual_ips"] == [VirtualIp("Web", "240.0.1.2"), rows[1]]
+    assert sections["virtual_ip_cursor"] == cursor
+    assert losses == ["manual virtual IPs: Web"]
     sections, losses = export_and_import(OLD, {"virtual_ips": rows, "virtual_ip_cursor": cursor})
     assert (sections["virtual_ips"], losses) == ([], ["manual virtual IPs: Web"])
 

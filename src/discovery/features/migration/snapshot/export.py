@@ -327,11 +327,13 @@ class Export:
         self._sections["intentions"] = [row for each in intentions if (row := self._to_intention(each, needs_jwt))]
 
     def _select_virtual_ips(self) -> None:
+        # Consul 1.16 has manual addresses, but drops them in every restore.
+        for row in self._sections["virtual_ips"]:
+            if row.manual:
+                self._lose("manual virtual IPs", row.name)
         if not self._release.has_new_records:
             self._sections.pop("virtual_ip_cursor", None)
-            for row in self._sections.pop("virtual_ips", ()):
-                if row.manual:
-                    self._lose("manual virtual IPs", row.name)
+            self._sections.pop("virtual_ips", None)
 
     def _encode_virtual_ips(self) -> Iterator[bytes]:
         """Yield the addresses, and the counter after which Consul continues. It gets no released addresses to use again."""
@@ -339,7 +341,7 @@ class Export:
         offsets = [min(row.issued, ADDRESS_COUNT) for row in self._sections["virtual_ip_cursor"]]
         for row in self._sections["virtual_ips"]:
             offsets.append(int(IPv4Address(row.address)) - int(VIRTUAL_NETWORK[0]))
-            value = {"Service": {"ServiceName": {"Name": row.name}}, "IP": _encode_offset(offsets[-1]), "ManualIPs": row.manual}
+            value = {"Service": {"ServiceName": {"Name": row.name}}, "IP": _encode_offset(offsets[-1])}
             yield _encode_record(RecordType.VIRTUAL_IP, value | indexes)
         if offsets:
             yield _encode_record(RecordType.FREE_VIRTUAL_IP, {"IP": _encode_offset(max(offsets)), "IsCounter": True})
