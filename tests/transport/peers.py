@@ -1,7 +1,10 @@
 """Other programs that the tests run against ours, such as Consul. Tests are skipped if a program is not installed."""
 
 import os
+import re
 import shutil
+import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,6 +22,16 @@ def find(program: str) -> str | None:
         if path:
             return path
     return None
+
+
+@cache
+def read_consul_release() -> tuple[int, ...]:
+    """Return the release of the Consul that the tests run, such as `(1, 16, 4)`. Without a Consul, return that of CI."""
+    program = find("consul")
+    if program is None:
+        return (1, 8, 7)
+    output = subprocess.run([program, "version"], capture_output=True, text=True, check=True).stdout
+    return tuple(map(int, re.findall(r"(\d+)\.(\d+)\.(\d+)", output)[0]))
 
 
 def needs(program: str) -> pytest.MarkDecorator:
