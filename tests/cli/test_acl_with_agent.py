@@ -147,6 +147,26 @@ def test_token_flags_of_later_releases(operator: Operator, tmp_path: Path) -> No
     operator.run("acl", "token", "delete", selector)
 
 
+def test_expanded_token_shows_each_rule_below_its_source(operator: Operator) -> None:
+    policy = operator.read("acl", "policy", "create", "-name=nested", '-rules=operator = "read"\nacl = "read"')["ID"]
+    role = operator.read("acl", "role", "create", "-name=outer", "-policy-name=nested", "-node-identity=n:dc1")["ID"]
+    sources = ("-role-name=outer", "-service-identity=web", "-service-identity=db:dc2", "-templated-policy=builtin/dns")
+    selector = f"-accessor-id={operator.read('acl', 'token', 'create', *sources)['AccessorID']}"
+    text = operator.run("acl", "token", "read", selector, "-expanded").out
+    assert (
+        f"Roles:\n\tRole Name: outer\n\t\tID: {role}\n\t\tDescription: \n\t\tPolicies:\n\t\t\tPolicy Name: nested\n"
+        f"\t\t\t\tID: {policy}\n\t\t\t\tDescription: \n\t\t\t\tRules:\n"
+        '\t\t\t\t\toperator = "read"\n\t\t\t\t\tacl = "read"\n\n\t\tNode Identities:\n\t\t\tName: n (Datacenter: dc1)\n'
+    ) in text
+    assert '\n\t\t\t\t\tnode "n" ' in text
+    assert '\n\t\t\tservice "web" ' in text
+    assert '\n\t\t\tquery_prefix "" ' in text
+    assert "\tName: db (Datacenters: dc2)\n" in text
+    assert 'service "db"' not in text
+    assert "\nDefault Policy: deny\n" in text
+    operator.run("acl", "token", "delete", selector)
+
+
 def test_binding_rule_has_variables(operator: Operator) -> None:
     config = json.dumps({"Jwtvalidationpubkeys": [Signer().pem]})
     operator.run("acl", "auth-method", "create", "-name=vars", "-type=jwt", f"-config={config}")

@@ -23,7 +23,7 @@ LISTS = {
     "kv get -keys": 0,
     "kv get -recurse": 0,
     "kv export": 0,
-    "intention list": 0,
+    "intention list": 2,
     "config list -kind=service-defaults": 0,
 }
 """Exit codes of commands with an empty result."""

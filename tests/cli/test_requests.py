@@ -46,9 +46,10 @@ NODES: list[dict[str, Any]] = [
     },
     {"ID": "", "Node": "ext", "Address": "10.0.0.1", "Datacenter": "dc1", "TaggedAddresses": None, "Meta": None},
 ]
+PEERS_LEADER = {"ID": "115", "Node": "node1", "Address": "1.1.1.1:8300", "Leader": True, "ProtocolVersion": "3", "Voter": True}
 PEERS = {
     "Servers": [
-        {"ID": "115", "Node": "node1", "Address": "1.1.1.1:8300", "Leader": True, "ProtocolVersion": "3", "Voter": True},
+        PEERS_LEADER,
         {"ID": "22", "Node": "(unknown)", "Address": "1.1.1.2:8300", "Leader": False, "ProtocolVersion": "", "Voter": False},
     ],
     "Index": 5,
@@ -114,9 +115,9 @@ CASES = [
     Case(
         "members",
         {"GET /v1/agent/members?segment=_all": MEMBERS},
-        "Node   Address         Status  Type    Build  Protocol  DC   Segment\n"
-        "node1  127.0.0.1:8301  alive   server  1.8.7  2         dc1  <all>\n"
-        "web7   [::7]:8301      failed  client  1.8.7  2         dc1  <default>\n",
+        "Node   Address         Status  Type    Build  Protocol  DC   Partition  Segment\n"
+        "node1  127.0.0.1:8301  alive   server  1.8.7  2         dc1  default    <all>\n"
+        "web7   [::7]:8301      failed  client  1.8.7  2         dc1  default    <default>\n",
     ),
     Case(
         "members -detailed -status=ali -wan",
@@ -242,10 +243,29 @@ CASES = [
     Case(
         "operator raft list-peers -stale",
         {"GET /v1/operator/raft/configuration?stale=": PEERS},
-        "Node       ID   Address       State     Voter  RaftProtocol\n"
-        "node1      115  1.1.1.1:8300  leader    true   3\n"
-        "(unknown)  22   1.1.1.2:8300  follower  false  <=1\n",
+        "Node       ID   Address       State     Voter  RaftProtocol  Commit Index  Trails Leader By\n"
+        "node1      115  1.1.1.1:8300  leader    true   3             0             -\n"
+        "(unknown)  22   1.1.1.2:8300  follower  false  <=1           0             -\n",
     ),
+    Case(
+        "operator raft list-peers",
+        {
+            "GET /v1/operator/raft/configuration": {
+                "Servers": [{**PEERS_LEADER, "Leader": index == 9, "LastIndex": index} for index in (9, 8, 2)]
+            }
+        },
+        "Node   ID   Address       State     Voter  RaftProtocol  Commit Index  Trails Leader By\n"
+        "node1  115  1.1.1.1:8300  leader    true   3             9             -\n"
+        "node1  115  1.1.1.1:8300  follower  true   3             8             1 commit\n"
+        "node1  115  1.1.1.1:8300  follower  true   3             2             7 commits\n",
+    ),
+    Case(
+        "intention list",
+        {"GET /v1/connect/intentions": [{**INTENTION, "Precedence": 9}]},
+        "ID                                    Source  Action  Destination  Precedence\n"
+        "0bbbc513-e1bd-a322-f704-eac3cadb8056  web     deny    db           9\n",
+    ),
+    Case("intention list", {"GET /v1/connect/intentions": []}, err="There are no intentions.\n", code=2),
     Case(
         "operator raft remove-peer -address=1.2.3.4:8300",
         {"DELETE /v1/operator/raft/peer?address=1.2.3.4%3A8300": EMPTY_BODY},

@@ -22,9 +22,11 @@ def test_members_and_info_describe_the_agent(agent: Agent, address: str) -> None
     host = agent.address
     node = f"{host}:8301".ljust(15)
     build = f"discovery-{__version__}"
-    heading = "Node   Address".ljust(7 + len(node)) + f"  Status  Type    {'Build':{len(build)}}  Protocol  DC   Segment\n"
+    heading = (
+        "Node   Address".ljust(7 + len(node)) + f"  Status  Type    {'Build':{len(build)}}  Protocol  DC   Partition  Segment\n"
+    )
     assert run("members", address=address) == expect_output(
-        f"{heading}node1  {node}  alive   server  {build}  2         dc1  <all>\n"
+        f"{heading}node1  {node}  alive   server  {build}  2         dc1  default    <all>\n"
     )
     detailed = run("members", "-detailed", address=address).out.splitlines()[1]
     assert re.fullmatch(rf"node1  {node}  alive   acls=0,.*build=1\.16\.4:.*,dc=dc1,.*role=consul,.*segment=<all>,.*", detailed)
@@ -144,10 +146,12 @@ def test_event_prints_its_id(address: str) -> None:
 def test_operator_commands_manage_raft_and_autopilot(agent: Agent, address: str) -> None:
     node_id = agent.http("GET", "/v1/agent/self")["Config"]["NodeID"]
     server = f"{agent.address}:8300"
-    heading = f"Node   {'ID'.ljust(36)}  {'Address'.ljust(len(server))}  State   Voter  RaftProtocol\n"
-    peers = expect_output(f"{heading}node1  {node_id}  {server}  leader  true   3\n")
-    assert run("operator", "raft", "list-peers", address=address) == peers
-    assert run("operator", "raft", "list-peers", "-stale", address=address) == peers
+    heading = f"Node   {'ID'.ljust(36)}  {'Address'.ljust(len(server))}  State   Voter  RaftProtocol"
+    row = rf"node1  {node_id}  {server}  leader  true   3 +[1-9]\d* +-"
+    for flags in ((), ("-stale",)):
+        code, out, err = run("operator", "raft", "list-peers", *flags, address=address)
+        assert (code, err) == (0, "")
+        assert re.fullmatch(f"{heading}  Commit Index  Trails Leader By\n{row}\n", out)
     refused = run("operator", "raft", "remove-peer", "-address=1.2.3.4:8300", address=address)
     reason = 'address "1.2.3.4:8300" was not found in the Raft configuration'
     assert refused == (1, "", f"Error removing peer: Unexpected response code: 400 ({reason})\n")

@@ -135,7 +135,7 @@ def test_usage_counts_the_whole_catalog_for_operators(server: Agent) -> None:
         result = run_in_process(*command, address=f"{server.address}:{HTTP_PORT}", variables={"CONSUL_HTTP_TOKEN": secret})
         return {" ".join(line.split()) for line in (result.out + result.err).splitlines()}
 
-    assert {"Billable Service Instances Total: 2", "3 2", "connect-proxy 1"} <= run()
+    assert {"Billable Service Instances Total: 2", "3 2", "Datacenter Count", "dc1 2", "Total 2", "connect-proxy 1"} <= run()
     assert {"dc1 3 2", "Total 3 2", "dc1 connect-proxy 1"} <= run("-all-datacenters")
     assert "Connect Services" not in run("-billable")
     assert "Billable Services" not in run("-connect")

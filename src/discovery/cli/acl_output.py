@@ -1,7 +1,7 @@
-"""Tokens, policies and roles as text. The format is that of Consul 1.8.7."""
+"""Tokens, policies and roles as text. The format is Consul's."""
 
 import base64
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from .output import escape_unprintable
@@ -13,6 +13,8 @@ Formatter: TypeAlias = Callable[[AclObject, bool], list[str]]
 """Function that returns the lines for one object. The second argument: whether to include hash and indexes."""
 
 _INDENT: Final = "   "
+_SYNTHETIC: Final = "synthetic policy generated from "
+"""Start of the description of the policy for an identity. Its ID has no dashes, unlike those of stored policies."""
 _TOKEN_WIDTH: Final = 18
 ROW_WIDTH: Final = 14
 
@@ -35,23 +37,78 @@ def _format_time(text: str) -> str:
     return f"{date} {time.removesuffix('Z').removesuffix('+00:00')} +0000 UTC"
 
 
-def _format_permissions(item: AclObject) -> list[str]:
-    """Return one section for each kind of permission that a token or role has."""
-    links = (("Policies", "Policies"), ("Roles", "Roles"))
-    sections = {label: [f"{link['ID']} - {link['Name']}" for link in item.get(field) or ()] for label, field in links}
-    sections["Service Identities"] = [
-        f"{identity['ServiceName']} (Datacenters: {', '.join(identity.get('Datacenters') or ()) or 'all'})"
+def _list_identities(item: AclObject) -> dict[str, list[tuple[str, str]]]:
+    """Return the identities of a token or role by their heading: the text of each, and the origin that its policy names."""
+    services = [
+        (
+            f"{identity['ServiceName']} (Datacenters: {', '.join(identity.get('Datacenters') or ()) or 'all'})",
+            f'service identity "{identity["ServiceName"]}"',
+        )
         for identity in item.get("ServiceIdentities") or ()
     ]
-    sections["Node Identities"] = [
-        f"{identity['NodeName']} (Datacenter: {identity['Datacenter']})" for identity in item.get("NodeIdentities") or ()
+    nodes = [
+        (f"{identity['NodeName']} (Datacenter: {identity['Datacenter']})", f'node identity "{identity["NodeName"]}"')
+        for identity in item.get("NodeIdentities") or ()
     ]
-    sections["Templated Policies"] = [
-        " ".join((policy["TemplateName"], *((policy.get("TemplateVariables") or {}).values())))
-        for policy in item.get("TemplatedPolicies") or ()
-    ]
+    templates = []
+    for policy in item.get("TemplatedPolicies") or ():
+        name, variables = policy["TemplateName"], (policy.get("TemplateVariables") or {}).values()
+        templates.append((" ".join((name, *variables)), f'templated policy {name} "{"".join(variables)}"'))
+    return {"Service Identities": services, "Node Identities": nodes, "Templated Policies": templates}
+
+
+def _format_sections(sections: Mapping[str, list[str]], indent: str) -> list[str]:
+    return [line for label, lines in sections.items() if lines for line in (f"{label}:", *_indent(lines, indent))]
+
+
+def _indent(lines: Iterable[str], indent: str = "\t") -> list[str]:
+    return [line and indent + line for line in lines]
+
+
+def _format_permissions(item: AclObject) -> list[str]:
+    """Return one section for each kind of permission that a token or role has."""
+    sections = {field: [f"{link['ID']} - {link['Name']}" for link in item.get(field) or ()] for field in ("Policies", "Roles")}
+    sections |= {label: [text for text, _ in identities] for label, identities in _list_identities(item).items()}
+    return _format_sections(sections, _INDENT)
+
+
+def _format_expanded(item: AclObject, token: AclObject) -> list[str]:
+    """Return the permissions of a token, or of one of its roles, with their rules."""
+    policies = token["ExpandedPolicies"] or ()
+    by_id = {each["ID"]: each for each in (*policies, *(token.get("ExpandedRoles") or ()))}
+    by_origin = {each["Description"].removeprefix(_SYNTHETIC): each for each in policies if "-" not in each["ID"]}
+
+    def describe(title: str, found: AclObject, fields: Sequence[str]) -> list[str]:
+        lines = [escape_unprintable(f"{name}: {found[name]}") for name in fields if name in found]
+        if "Rules" in found:
+            lines += ["Rules:", *_indent(found["Rules"].splitlines()), ""]
+        return [title, *_indent([*lines, *_format_expanded(found, token)])]
+
+    def describe_links(label: str, field: str) -> list[str]:
+        links = [(f"{label} Name: {link['Name']}", by_id.get(link["ID"], link)) for link in item.get(field) or ()]
+        return [line for title, found in links for line in describe(title, found, ("ID", "Description"))]
+
+    sections = {"Policies": describe_links("Policy", "Policies")}
+    for label, identities in _list_identities(item).items():
+        sections[label] = [
+            line for text, origin in identities for line in describe(f"Name: {text}", by_origin.get(origin, {}), ("Description",))
+        ]
+    return _format_sections({**sections, "Roles": describe_links("Role", "Roles")}, "\t")
+
+
+def _format_defaults(token: AclObject) -> list[str]:
     return [
-        line for label, values in sections.items() if values for line in (f"{label}:", *(_INDENT + value for value in values))
+        "=== End of Authorizer Layer 0: Token ===",
+        "=== Start of Authorizer Layer 2: Agent Configuration Defaults (Inherited) ===",
+        "Description: Settings of the agent that has responded. Other agents may have different ones.",
+        f'Resolved By Agent: "{escape_unprintable(token["ResolvedByAgent"])}"',
+        "",
+        f"Default Policy: {token['AgentACLDefaultPolicy']}",
+        "\tDescription: Decides if no rule matches (acl.default_policy).",
+        "",
+        f"Down Policy: {token['AgentACLDownPolicy']}",
+        "\tDescription: Decides while the token cannot be resolved (acl.down_policy).",
+        "",
     ]
 
 
@@ -65,15 +122,15 @@ def format_token(token: AclObject, with_metadata: bool) -> list[str]:
     rows["Create Time"] = _format_time(token["CreateTime"])
     if token.get("ExpirationTime"):
         rows["Expiration Time"] = _format_time(token["ExpirationTime"])
-    lines = [*format_rows(_TOKEN_WIDTH, {**rows, **format_metadata(token, with_metadata)}), *_format_permissions(token), ""]
-    for policy in token.get("ExpandedPolicies") or ():
-        lines += [*format_policy(policy, with_metadata), ""]
-    return lines
+    lines = format_rows(_TOKEN_WIDTH, {**rows, **format_metadata(token, with_metadata)})
+    if "ExpandedPolicies" in token:
+        return [*lines, *_format_expanded(token, token), *_format_defaults(token), ""]
+    return [*lines, *_format_permissions(token), ""]
 
 
 def format_listed_token(token: AclObject, with_metadata: bool) -> list[str]:
-    """Return the lines for a token in a list, which do not contain its secret."""
-    return format_token({name: value for name, value in token.items() if name != "SecretID"}, with_metadata)
+    """Return the lines for a token in a list. Its secret is `<hidden>`, as Consul shows it without `acl:write`."""
+    return format_token({**token, "SecretID": "<hidden>"}, with_metadata)
 
 
 def format_policy(policy: AclObject, with_metadata: bool) -> list[str]:

@@ -59,7 +59,7 @@ RULE = {
 OUTPUTS: list[tuple[str, str, Any, str]] = [
     (f"acl token read -id={ACCESSOR}", f"GET /v1/acl/token/{ACCESSOR}", TOKEN, TOKEN_TEXT),
     ("acl token read -self", "GET /v1/acl/token/self", TOKEN, TOKEN_TEXT),
-    ("acl token list", "GET /v1/acl/tokens", [TOKEN], TOKEN_HEAD + TOKEN_REST + PERMISSIONS),
+    ("acl token list", "GET /v1/acl/tokens", [TOKEN], TOKEN_TEXT.replace(SECRET, "<hidden>")),
     ("acl bootstrap", "PUT /v1/acl/bootstrap", TOKEN, TOKEN_TEXT),
     (
         f"acl token read -meta -id={ACCESSOR}",

@@ -49,11 +49,11 @@ def get_build(member: dict[str, Any]) -> str:
 
 
 def _build_rows(members: list[dict[str, Any]]) -> list[list[str]]:
-    rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
+    rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"]]
     for member in members:
         tags = member["Tags"]
         kind = get_type(member)
-        columns = [get_build(member), tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
+        columns = [get_build(member), tags.get("vsn", ""), tags.get("dc", ""), tags.get("ap") or "default", tags["segment"]]
         rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), kind, *columns])
     return rows
 

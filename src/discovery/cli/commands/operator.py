@@ -23,11 +23,15 @@ _UNHEALTHY_STATUS: Final = 429
 def _list_peers(args: Arguments) -> None:
     with error_context("Error getting peers: Failed to retrieve raft configuration"):
         configuration = create_client(args).get("/v1/operator/raft/configuration").json()
-    rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
+    rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit Index", "Trails Leader By"]]
+    leader_index = max((server.get("LastIndex", 0) for server in configuration["Servers"] if server["Leader"]), default=0)
     for server in configuration["Servers"]:
         state, voter = "leader" if server["Leader"] else "follower", str(server["Voter"]).lower()
-        protocol = server["ProtocolVersion"] or "<=1"
-        rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol])
+        protocol, index = server["ProtocolVersion"] or "<=1", server.get("LastIndex", 0)
+        lag = max(0, leader_index - index)
+        # Only the leader knows the indexes of the others, and Consul 1.8 reports none.
+        trails = "-" if server["Leader"] or not leader_index else f"{lag} commit{'' if lag == 1 else 's'}"
+        rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol, str(index), trails])
     print_result(args, format_table(rows), configuration)
     for server in configuration["Servers"]:
         if "Progress" in server:

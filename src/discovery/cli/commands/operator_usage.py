@@ -26,12 +26,12 @@ def _show_instances(args: Arguments) -> None:
         nodes = [(name, counts.get("Nodes", 0)) for name, counts in usage.items()]
         sections += [
             _format_totals(usage),
-            _format_section("Billable Services", ("Services", "Service instances"), services, is_global=is_global),
-            _format_section("Nodes", ("Count",), nodes, is_global=is_global),
+            _format_section("Billable Services", ("Services", "Service instances"), services, has_sums=is_global),
+            _format_section("Nodes", ("Count",), nodes, has_sums=True),
         ]
     if not args.flag("billable"):
         kinds = [(name, *item) for name, counts in usage.items() for item in sorted(counts["ConnectServiceInstances"].items())]
-        sections.append(_format_section("Connect Services", ("Type", "Service instances"), kinds, is_global=is_global))
+        sections.append(_format_section("Connect Services", ("Type", "Service instances"), kinds, has_sums=is_global))
     print_result(args, "\n\n".join(sections), usage)
 
 
@@ -41,9 +41,9 @@ def _format_totals(usage: _Usage) -> str:
     return "\n".join([f"Billable Service Instances Total: {sum(billable.values())}", *lines])
 
 
-def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, is_global: bool) -> str:
-    """Return a table with its title. Each row begins with its datacenter, which only a global table shows, as well as sums."""
-    if is_global:
+def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, has_sums: bool) -> str:
+    """Return a table with its title. Each row begins with its datacenter. Only a table with `has_sums` shows it."""
+    if has_sums:
         _, *values = zip(*rows, strict=True)
         sums = [sum(column) if isinstance(column[0], int) else "" for column in values]
         table: list[Sequence[Any]] = [("Datacenter", *columns), *rows, ("Total", *sums)]

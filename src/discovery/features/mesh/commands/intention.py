@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
 from discovery.cli.values import read_file
 from discovery.model.go_text import format_fields
 from discovery.model.naming import match_names
@@ -19,6 +20,7 @@ _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"
 _GAP: Final = 2
 _CHECK_FAILED_EXIT_CODE: Final = 2
+_NO_INTENTIONS_EXIT_CODE: Final = 2
 
 
 def _format_intention(intention: dict[str, Any]) -> str:
@@ -165,10 +167,16 @@ def _format_local_time(text: str) -> str:
     return datetime.datetime.fromisoformat(text).astimezone().strftime("%A, %d-%b-%y %H:%M:%S %Z")
 
 
-def _list(args: Arguments) -> None:
+def _list(args: Arguments) -> int:
     with error_context("Error listing intentions"):
         intentions: list[dict[str, Any]] = create_client(args).get(_PATH).json() or []
-    print_result(args, "\n".join(map(_format_intention, intentions)), intentions)
+    if not intentions and not is_json(args):
+        print("There are no intentions.", file=sys.stderr)
+        return _NO_INTENTIONS_EXIT_CODE
+    columns = ("ID", "SourceName", "Action", "DestinationName", "Precedence")
+    rows = [[str(intention.get(name, "")) for name in columns] for intention in intentions]
+    print_result(args, format_table([[name.removesuffix("Name") for name in columns], *rows]), intentions)
+    return 0
 
 
 def _delete(args: Arguments) -> None:
