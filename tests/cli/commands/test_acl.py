@@ -2,11 +2,14 @@
 
 import json
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from discovery.cli.client import Client
 from tests.cli.programs import FakeAgent, run
 
 ACCESSOR, SECRET, POLICY_ID, ROLE_ID, RULE_ID = (f"{digit * 8}-aaaa-bbbb-cccc-{digit * 12}" for digit in "12345")
@@ -210,6 +213,25 @@ def test_reset_writes_the_file_for_the_leader(fake_agent: FakeAgent, tmp_path: P
     result = fake_agent.run("acl", "reset", f"-data-dir={tmp_path}")
     assert "Run this command on the leader, 10.0.0.1:8300" in result.err
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("failure", [TimeoutError, ConnectionResetError, KeyboardInterrupt])
+def test_reset_without_a_response_removes_its_file(fake_agent: FakeAgent, tmp_path: Path, failure: type[BaseException]) -> None:
+    """The file would give a management token to the next caller."""
+    refusal = b"Permission denied: ACL bootstrap no longer allowed (reset index: 15)"
+    fake_agent.set_response("PUT /v1/acl/bootstrap", refusal, 403)
+    file, send, contents = tmp_path / "acl-bootstrap-reset", Client._send, []
+
+    def fail_after_the_write(client: Client, *arguments: Any) -> Any:
+        if file.exists():
+            contents.append(file.read_text())
+            raise failure
+        return send(client, *arguments)
+
+    with mock.patch.object(Client, "_send", fail_after_the_write), suppress(KeyboardInterrupt):
+        assert fake_agent.run("acl", "reset", f"-data-dir={tmp_path}").code != 0
+    assert contents == ["15"]
+    assert not file.exists()
 
 
 def test_unused_tokens_are_those_that_no_datacenter_uses(fake_agent: FakeAgent) -> None:
