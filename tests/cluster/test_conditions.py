@@ -57,8 +57,8 @@ ROWS: Final = {
 
 An agent ends right after its replica has stopped, and only that ends the queries of caches. The test delays this end.
 """
-WITHOUT_LEADER: Final = (ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, AGED, NEW, OLD)
-"""Outcomes at a frozen server after the loss of all others. It cannot check tokens. etcd's API has none, and states no age."""
+WITHOUT_LEADER: Final = (ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, ERROR, AGED, NEW, ERROR)
+"""Outcomes at a frozen server after the loss of all others. It cannot check tokens, and etcd's API cannot state an age."""
 REASONS: Final = {
     "CANNOT_APPLY": "cannot apply",
     "DISK_FULL": "disk is full",

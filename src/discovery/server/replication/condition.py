@@ -20,7 +20,8 @@ The first row whose cause holds is the condition:
 
 "Own" is the state of this replica. "Leader, or own" uses it only if no leader replies, and the reply then has its true age. For
 tokens, `acl.down_policy` must allow that, and no leader may have continued to work after the state froze, because it may have
-revoked them (`Replica.find_token_source`). A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
+revoked them (`Replica.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
+(`Replica.is_left_behind`). A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
 A CURRENT replica may have lost its leader, and `Replica.last_contact` tells for how long.
 
 A *frozen* state stays behind until an operator or the disk acts. All watches fire when that begins, so that no cache or blocking

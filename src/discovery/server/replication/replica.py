@@ -308,6 +308,11 @@ class Replica:
                 self._gap_start = now - age
             self._gap_end = now
 
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether the state is frozen while there is a leader, or a leader has continued to work since it froze."""
+        return self.condition.is_frozen and (self.known_leader or self._is_outlasted)
+
     def find_token_source(self) -> Source:
         """Return which state may check tokens. A state that a leader has outlasted may have tokens that were revoked."""
         return "leader" if self._is_outlasted else self.condition.tokens

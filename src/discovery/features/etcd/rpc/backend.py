@@ -128,7 +128,7 @@ class ServerBackend:
 
     @property
     def is_left_behind(self) -> bool:
-        return self._replica.condition.is_frozen and self._replica.known_leader
+        return self._replica.is_left_behind
 
     @property
     def has_caught_up(self) -> bool:

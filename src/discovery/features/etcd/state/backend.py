@@ -60,7 +60,7 @@ class Backend(Protocol):
 
     @property
     def is_left_behind(self) -> bool:
-        """Whether there is a leader whose log this server cannot follow. Its clients must use another member."""
+        """Whether this server has failed to follow a leader, which may be lost by now. Its clients must use another member."""
 
     @property
     def has_caught_up(self) -> bool:
