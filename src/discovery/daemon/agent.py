@@ -229,6 +229,7 @@ class Agent:
         self._auto_reload: asyncio.Task[None] | None = None
         self._api_tokens: frozenset[str] = frozenset()
         self._inherited_tokens: AgentTokens | None = None
+        self._is_successor = False
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Prevents that a reload which read older files is applied after a newer one."""
@@ -409,8 +410,10 @@ class Agent:
     def _open_storage(self, directory: Path, *, is_temporary: bool) -> Storage:
         """Open the files of the main group. If they have lost something, those of the other groups may have too."""
         storage = open_storage(self._schema, directory, ServerId(self.node_id), _log, is_temporary=is_temporary)
+        # A repair sets only the main log aside. The other files are those with which this process has just run.
+        is_trusted = is_temporary or self._is_successor or can_vote(storage.recovered)
         try:
-            for files in () if is_temporary or can_vote(storage.recovered) else load_local_files(self._schema.features):
+            for files in () if is_trusted else load_local_files(self._schema.features):
                 files.distrust(self.options, directory)
         except BaseException:
             storage.log_store.close()
@@ -602,6 +605,7 @@ class Agent:
         """Return an agent with the present configuration and tokens, to start in this process after this one has stopped."""
         successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
         successor.systemd, successor._inherited_tokens, successor._api_tokens = self.systemd, self._tokens, self._api_tokens
+        successor._is_successor = True
         return successor
 
     def _on_server_failure(self, error: BaseException) -> None:

@@ -17,7 +17,7 @@ from discovery.storage.log import CHECKSUM_SUFFIX, OWNER, LogStore
 from tests.cli.programs import run
 from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end, until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
-from tests.cluster.test_state_comparison import PATH, call, compare, read_gauge, wait_for_difference
+from tests.cluster.test_state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.storage.rig import flip_in
 
@@ -202,6 +202,19 @@ def test_replica_that_differs_is_reported_and_repaired(tmp_path: Path, back_end:
         assert b"wrong" in (locate_replica(damaged) / "differing-1" / LOG_FILE).read_bytes()
         assert not list(damaged.data_dir.glob("raft/differing*"))
         assert client.get(PREFIX + "key") == b"right"
+
+
+@pytest.mark.long
+def test_repair_of_the_main_state_leaves_the_replicas_their_votes(tmp_path: Path) -> None:
+    with run_ranges(create_cluster(tmp_path), PREFIX) as cluster:
+        leader, damaged = cluster.leader(), cluster.followers()[0]
+        write_key(cluster)
+        change_log(damaged)
+        wait_for_difference(cluster, damaged)
+        assert call(leader, "operator", "state", "repair", damaged.name).code == 0
+        assert damaged.get("key", "&stale") == b"right"
+        cluster.wait_until_healthy(PREFIX)
+        assert "this replica does not vote" not in damaged.log()
 
 
 @pytest.mark.long
