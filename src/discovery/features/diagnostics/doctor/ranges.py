@@ -30,6 +30,10 @@ def check_ranges(client: Client) -> Findings:
 def _check_range(row: dict[str, Any]) -> Findings:
     name = f'Range {row["ID"]} ("{row["Start"]}")'
     servers = ", ".join(replica["Server"] for replica in row["Replicas"])
+    for replica in row["Replicas"]:
+        if problem := replica.get("Problem"):
+            text = f"{name} has a replica on {replica['Server']} that is not current: {problem}."
+            yield Finding(Level.ERROR, text, "Read the log of that server, and see docs/troubleshooting.md.")
     if not row["Leader"]:
         recover = 'run "discovery range recover -all", which may lose writes'
         action = (

@@ -51,6 +51,7 @@ class Members:
             is_rebuilding=self._group.is_rebuilding,
             unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
             is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
+            problem=replica.condition.reason if replica.condition.is_frozen else "",
         )
 
     def _measure_write_rate(self) -> float:

@@ -96,7 +96,7 @@ def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
 
 
 def _build_replica(survey: Survey, view: RangeView, replica: RangeReplica) -> ReplicaStatus:
-    server = survey.get_server(replica.server)
+    server, report = survey.get_server(replica.server), survey.reports.get(replica.id)
     return ReplicaStatus(
         id=replica.id,
         server=server.name,
@@ -105,6 +105,7 @@ def _build_replica(survey: Survey, view: RangeView, replica: RangeReplica) -> Re
         process=replica.process,
         voter=view.is_voter(replica),
         healthy=view.follows(replica),
+        problem=report.problem if report else "",
     )
 
 

@@ -98,7 +98,10 @@ class PrefixStatus(Record, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(Record, frozen=True, kw_only=True):
-    """Replica of a range. `server` is a name, and `process` the number of the range process there."""
+    """Replica of a range. `server` is a name, and `process` the number of the range process there.
+
+    Only a replica whose state no longer follows its log has `problem`, which is the reason.
+    """
 
     id: int = always(int)
     server: str = always(str)
@@ -107,6 +110,7 @@ class ReplicaStatus(Record, frozen=True, kw_only=True):
     process: int = always(int)
     voter: bool = always(bool)
     healthy: bool = always(bool)
+    problem: str = ""
 
 
 class RecoveryPlan(Record, frozen=True, kw_only=True):
@@ -176,6 +180,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
     `is_replaying`: its store is older than it once was, so `keys` and `size` say nothing about the range.
     `is_rebuilding`: it may have lost entries, and has no vote until a leader has rebuilt it.
+    `problem` is the reason why its state is frozen, or empty.
     """
 
     id: int
@@ -193,6 +198,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
     unfit_to_lead: tuple[int, ...] = ()
     is_replaying: bool = False
     is_rebuilding: bool = False
+    problem: str = ""
 
 
 class ServerReport(Record, frozen=True, kw_only=True):
