@@ -73,6 +73,24 @@ def test_chain_without_config_entries_is_one_resolver() -> None:
     }
 
 
+def test_chain_has_the_fields_that_consuls_agents_read() -> None:
+    balancer = {"Policy": "maglev", "HashPolicies": [{"SourceIP": True}]}
+    common, own = {"Name": "builtin/lua"}, {"Name": "builtin/wasm"}
+    compiled = compile_entries(
+        [
+            entry("proxy-defaults", "global", EnvoyExtensions=[common], TransparentProxy={"DialedDirectly": True}),
+            *http("web", EnvoyExtensions=[own]),
+            entry("service-resolver", RequestTimeout="7s", LoadBalancer=balancer),
+            entry("service-splitter", Splits=[{"Weight": 100}]),
+        ]
+    )
+    nodes = nodes_as_json(compiled)
+    assert nodes["resolver:web.default.default.dc1"]["Resolver"]["RequestTimeout"] == 7 * 10**9
+    assert nodes["splitter:web.default.default"]["LoadBalancer"] == balancer
+    assert compiled.envoy_extensions == [common, own]
+    assert compiled.targets["web.default.default.dc1"].transparent_proxy.dialed_directly
+
+
 def test_chain_leads_from_router_to_splitter_to_resolvers() -> None:
     match = {"HTTP": {"PathPrefix": "/a"}}
     router = entry("service-router", Routes=[{"Match": match, "Destination": {"Service": "web", "ServiceSubset": "v1"}}])
@@ -94,8 +112,8 @@ def test_chain_leads_from_router_to_splitter_to_resolvers() -> None:
             "Type": "splitter",
             "Name": "web.default.default",
             "Splits": [
-                {"Weight": 33.33, "NextNode": "resolver:api.default.default.dc1"},
-                {"Weight": 66.67, "NextNode": "resolver:v2.web.default.default.dc1"},
+                {"Weight": 33.33, "NextNode": "resolver:api.default.default.dc1", "Definition": splitter["Splits"][0]},
+                {"Weight": 66.67, "NextNode": "resolver:v2.web.default.default.dc1", "Definition": splitter["Splits"][1]},
             ],
         },
         "resolver:api.default.default.dc1": {

@@ -166,10 +166,16 @@ def test_gateway_wildcard_matches_only_registered_services(harness: StoreHarness
     def gateways_for(name: str) -> list[str]:
         return [row.service.id for row in read(name).value]
 
-    assert [gateways_for(name) for name in ("web", "new", "gw")] == [["gw"], [], []]
+    assert [gateways_for(name) for name in ("web", "new", "gw")] == [[] if ingress else ["gw"], [], []]
     watch = harness.watch(*read("new").topics)
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("new"))
     assert watch.fired
+    if ingress:
+        assert gateways_for("new") == []
+        watch = harness.watch(*read("new").topics)
+        sidecar = service("sidecar", kind="connect-proxy", proxy=m.Proxy(destination_service_name="new"))
+        harness.register("n2", "10.0.0.2", skip_node_update=True, service=sidecar)
+        assert watch.fired
     assert gateways_for("new") == ["gw"]
 
 

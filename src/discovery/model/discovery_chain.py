@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from .config_entries import ResolverSubset, ServiceRoute
-from .duration import Duration
+from .duration import Duration, Nanoseconds
 from .naming import always, null
 from .records import MeshGateway, Record, TransparentProxy
 
@@ -39,7 +39,7 @@ class ChainFailover(Record, frozen=True, kw_only=True):
 
 class ChainResolver(Record, frozen=True, kw_only=True):
     connect_timeout: Duration
-    request_timeout: Duration | None = None
+    request_timeout: Nanoseconds | None = None
     default: bool = False
     target: str
     failover: ChainFailover | None = None
@@ -51,7 +51,7 @@ class ChainRoute(Record, frozen=True, kw_only=True):
 
 
 class ChainSplit(Record, frozen=True, kw_only=True):
-    """Share of the requests. `definition` has `RequestHeaders` and `ResponseHeaders`, if the split changes any."""
+    """Share of the requests. `definition` is the split of the entry, with the header changes of the splits that lead to it."""
 
     weight: int | float
     next_node: str
@@ -78,6 +78,7 @@ class Chain(Record, frozen=True, kw_only=True):
     default: bool = False
     protocol: str
     service_meta: dict[str, str] | None = None
+    envoy_extensions: list[dict[str, Any]] | None = None
     start_node: str
     nodes: dict[str, ChainNode]
     targets: dict[str, ChainTarget]

@@ -208,7 +208,7 @@ class CatalogReads:
         gateways = set(self._config_entries.gateways_of(kind, name))
         topics = [kind_topic(kind)]
         if wildcard_gateways := self._config_entries.gateways_of(kind, WILDCARD):
-            topics += (service_topic(name), entry_topic(SERVICE_DEFAULTS, name))
+            topics += (service_topic(name), connect_topic(name), entry_topic(SERVICE_DEFAULTS, name))
             gateways.update(wildcard_gateways if self.matches_wildcard(kind, name) else ())
         keys = [key for gateway in sorted(gateways) for key in by_name[gateway] if rows[key].kind == kind]
         return keys, (*topics, *map(service_topic, sorted(gateways)))
@@ -225,13 +225,14 @@ class CatalogReads:
     def matches_wildcard(self, gateway_kind: str, name: str) -> bool:
         """Return whether the wildcard of an ingress or terminating gateway covers a service. `name` is folded.
 
-        A terminating gateway must have a target for the service, or its callers would fail there.
+        An ingress gateway reaches only services of the mesh. A terminating gateway must have a target for the service, or its
+        callers would fail there.
         """
         rows, keys = self._services.rows, self._services.by_name[name]
         if name == CONSUL_SERVICE:
             return False
         if gateway_kind == INGRESS_GATEWAY:
-            return any(not rows[key].kind for key in keys)
+            return bool(self._services.by_connect_name[name]) and any(not rows[key].kind for key in keys)
         sidecars = index_sidecars((key[0], rows[key]) for key in self._services.by_connect_name[name])
         return self.find_linked_kind(name) == DESTINATION_KIND or any(
             is_outside_mesh(key[0], rows[key], sidecars) for key in keys

@@ -29,9 +29,9 @@ from discovery.model.discovery_chain import (
     ChainSplit,
     ChainTarget,
 )
-from discovery.model.duration import Duration, decode_duration
+from discovery.model.duration import Duration, Nanoseconds, decode_duration
 from discovery.model.errors import InvalidRequest
-from discovery.model.records import MeshGateway
+from discovery.model.records import MeshGateway, TransparentProxy
 
 ConfigEntry = Mapping[str, Any]
 """Config entry with Consul's field names."""
@@ -99,6 +99,14 @@ def find_protocol(find: FindEntry, service: str) -> str:
         proxy_defaults = find("proxy-defaults", GLOBAL) or {}
         defaults = {"Protocol": (proxy_defaults.get("Config") or {}).get("protocol")}
     return str(defaults.get("Protocol") or _DEFAULT_PROTOCOL).lower()
+
+
+def with_protocol(find: FindEntry, entry: ConfigEntry) -> ConfigEntry:
+    """Return an entry for Consul. Up to 1.16, its service-defaults never take their protocol from proxy-defaults."""
+    if entry["Kind"] != "service-defaults" or entry.get("Protocol"):
+        return entry
+    protocol = find_protocol(find, entry["Name"])
+    return entry if protocol == _DEFAULT_PROTOCOL else {**entry, "Protocol": protocol}
 
 
 def _join(*labels: str) -> str:
@@ -177,7 +185,13 @@ class _Compiler:
             partition=_PARTITION,
             default=resolver is not None and resolver.default and resolver.target == self._target(self._service).id,
             service_meta=(self._find("service-defaults", self._service) or {}).get("Meta"),
+            envoy_extensions=[each for entry in self._list_defaults(self._service) for each in entry.get("EnvoyExtensions") or ()]
+            or None,
         )
+
+    def _list_defaults(self, service: str) -> list[ConfigEntry]:
+        """Return proxy-defaults and the service-defaults of a service. A missing entry is empty."""
+        return [self._find("proxy-defaults", GLOBAL) or {}, self._find("service-defaults", service) or {}]
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
     #
@@ -227,7 +241,11 @@ class _Compiler:
         splits = self._splits[node] = []
         for split in entry.get("Splits") or ():
             target = self._add_split_target(service, split)
-            splits.append(ChainSplit(weight=split.get("Weight", 0), next_node=target, definition=_merge_header_changes(split)))
+            splits.append(ChainSplit(weight=split.get("Weight", 0), next_node=target, definition=dict(split)))
+            # Consul's agents take the hash policies of all splits from the splitter.
+            balancer = self._load_balancers.get(target) if target in self._resolvers else None
+            if balancer and balancer.get("Policy") in ("ring_hash", "maglev"):
+                self._load_balancers.setdefault(node, balancer)
         return node
 
     def _add_split_target(self, service: str, split: ConfigEntry) -> str:
@@ -243,7 +261,7 @@ class _Compiler:
         self._load_balancers[node] = entry.get("LoadBalancer")
         self._resolvers[node] = ChainResolver(
             connect_timeout=self._connect_timeout(entry),
-            request_timeout=Duration.parse(str(entry.get("RequestTimeout") or "0")) or None,
+            request_timeout=Nanoseconds(int(Duration.parse(str(entry.get("RequestTimeout") or "0")))) or None,
             default=not any(entry.get(setting) for setting in _RESOLVER_SETTINGS),
             target=target.id,
             failover=self._add_failover(target, entry),
@@ -290,6 +308,8 @@ class _Compiler:
         if external_sni:
             validate_external_service(target.service, entry)
         name = "" if target.peer else f"{replace(target, scope=_NAMESPACE).id}.internal.{self._trust_domain}"
+        defaults = [] if external_sni else self._list_defaults(target.service)
+        is_direct = any((each.get("TransparentProxy") or {}).get("DialedDirectly") for each in defaults)
         self._targets[target.id] = ChainTarget(
             id=target.id,
             service=target.service,
@@ -301,6 +321,7 @@ class _Compiler:
             connect_timeout=self._connect_timeout(entry),
             mesh_gateway=self._mesh_gateway(target, external=bool(external_sni)),
             subset=msgspec.convert((entry.get("Subsets") or {}).get(target.subset) or {}, ResolverSubset),
+            transparent_proxy=TransparentProxy(dialed_directly=is_direct),
             external=bool(external_sni),
             sni=external_sni or name,
             name=name,
@@ -311,8 +332,8 @@ class _Compiler:
         if external:
             return MeshGateway()
         mode = ""
-        for kind, name in (("service-defaults", target.service), ("proxy-defaults", GLOBAL)):
-            mode = mode or str(((self._find(kind, name) or {}).get("MeshGateway") or {}).get("Mode") or "")
+        for defaults in self._list_defaults(target.service):
+            mode = str((defaults.get("MeshGateway") or {}).get("Mode") or mode)
         override = self._overrides.override_mesh_gateway.mode
         if override and override != mode:
             self._effective_overrides = replace(self._effective_overrides, override_mesh_gateway=MeshGateway(override))
@@ -367,9 +388,8 @@ class _Compiler:
         for split in self._splits[node]:
             if split.next_node in self._splits:
                 for leaf in self._leaves(split.next_node, share * split.weight / 100):
-                    if split.definition:
-                        leaf = replace(leaf, definition=_merge_header_changes(split.definition, leaf.definition or {}))
-                    yield leaf
+                    own = leaf.definition or {}
+                    yield replace(leaf, definition=own | _merge_header_changes(split.definition or {}, own))
             elif share == 100:
                 yield split
             else:
@@ -387,7 +407,9 @@ class _Compiler:
                 found[key] = ChainNode(type=kind, name=name, routes=self._routes)
                 pending += [route.next_node for route in self._routes]
             elif kind == "splitter":
-                found[key] = ChainNode(type=kind, name=name, splits=self._splits[key])
+                found[key] = ChainNode(
+                    type=kind, name=name, splits=self._splits[key], load_balancer=self._load_balancers.get(key)
+                )
                 pending += [split.next_node for split in self._splits[key]]
             else:
                 found[key] = ChainNode(
@@ -402,15 +424,15 @@ class _Compiler:
         return {target: self._targets[target] for target in sorted(used)}
 
 
-def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any] | None:
-    """Return the header changes of nested splits, or None. Later splits take precedence."""
+def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any]:
+    """Return the header changes of nested splits. Later splits take precedence."""
     merged: dict[str, Any] = {}
     for field in ("RequestHeaders", "ResponseHeaders"):
         for split in splits:
             for operation, headers in (split.get(field) or {}).items():
                 before = merged.setdefault(field, {}).get(operation, {})
                 merged[field][operation] = sorted({*before, *headers}) if operation == "Remove" else before | headers
-    return merged or None
+    return merged
 
 
 def list_failover_changes(failover: ConfigEntry) -> list[ConfigEntry]:

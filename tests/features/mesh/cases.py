@@ -55,8 +55,8 @@ ACCESS_CASES: Final = (
     ),
     Case(
         mesh.INTENTION_APPLY,
-        mesh.IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", destination_name="db2")),
-        ("intention:write:db", "intention:write:db2"),
+        mesh.IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", action="deny")),
+        ("intention:write:db",),
     ),
 )
 FILTERS: Final = (

@@ -48,6 +48,8 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
             proxy = {"DestinationServiceName": name, "Upstreams": listeners}
             service = {"Kind": "connect-proxy", "Service": f"{name}-proxy", "Port": 21000, "Proxy": proxy}
             server.http("PUT", f"/v1/catalog/register?token={_ROOT}", {"Node": "n1", "Address": "10.0.0.1", "Service": service})
+        plain = {"Node": "n1", "Address": "10.0.0.1", "Service": {"Service": "api"}}
+        server.http("PUT", f"/v1/catalog/register?token={_ROOT}", plain)
         for entry in _ENTRIES:
             server.http("PUT", f"/v1/config?token={_ROOT}", entry)
         with run_agent(folder, "c1", f"-retry-join={server.address}", _ACL) as agent:

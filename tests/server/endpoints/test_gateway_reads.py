@@ -69,8 +69,9 @@ async def test_terminating_wildcard_lists_destinations_and_services_without_side
     assert [each.service.name for each in reply.services] == ["bank"]
 
 
-async def test_ingress_wildcard_lists_registered_services(rig: Rig) -> None:
+async def test_ingress_wildcard_lists_registered_services_of_the_mesh(rig: Rig) -> None:
     await rig.register("consul")
+    await rig.register("plain")
     await rig.register("web-proxy", kind="connect-proxy", proxy=Proxy(destination_service_name="web"))
     await rig.write("service-defaults", "bank", Destination=DESTINATION)
     await rig.write("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])

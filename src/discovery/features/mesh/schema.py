@@ -171,6 +171,8 @@ class Intention(Record, frozen=True):
     source_sameness_group: str = ""
     permissions: list[dict[str, Any]] | None = None
     """Rules for HTTP requests, instead of `action`. Decisions about a whole connection treat them as a denial."""
+    jwt: dict[str, Any] | None = msgspec.field(name="JWT", default=None)
+    """Requirement of the destination's entry. Only reads have it: it is never in a row or a command."""
 
     @property
     def has_local_source(self) -> bool:

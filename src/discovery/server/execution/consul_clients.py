@@ -21,6 +21,7 @@ from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.requests import Empty, QueryMeta
 from discovery.model.server_members import ENTRY_INTENTIONS_TAG, Member, find_consul_release
+from discovery.state.discovery_chain import with_protocol
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.backlog import caller_backlog
 from discovery.transport.rpc.server import Dispatch, Translation, caller
@@ -133,7 +134,13 @@ async def _list_all_entries(call: _Call) -> bytes:
     request = await call.read(_ListAllRequest) | _NO_FILTER
     kinds = set(request.get("Kinds") or consul_intentions.KINDS_OF_1_8)
     reply = await call.execute("ConfigEntry.List", {**request, "Kind": ""})
-    entries = [entry for entry in reply.pop("Entries") if entry["Kind"] in kinds - {"service-intentions"}]
+    rows = {(entry["Kind"], fold(entry["Name"])): entry for entry in reply.pop("Entries")}
+    entries = []
+    for entry in (entry for entry in rows.values() if entry["Kind"] in kinds - {"service-intentions"}):
+        shown = with_protocol(lambda kind, name: rows.get((kind, fold(name))), entry)
+        # Consul copies an entry again only if its index has risen, and proxy-defaults may have changed or been deleted.
+        may_inherit = entry["Kind"] == "service-defaults" and not entry.get("Protocol")
+        entries.append({**shown, "ModifyIndex": reply["Index"]} if may_inherit else entry)
     if "service-intentions" in kinds:
         # Only the list of this kind contains the intentions that have an ID.
         query = {**request, "Kind": "service-intentions", "MinQueryIndex": 0}

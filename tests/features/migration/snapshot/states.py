@@ -10,6 +10,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.entries.rules import fill_defaults
 from discovery.features.migration.snapshot.releases import Release
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from discovery.model.feature import Schema
@@ -89,7 +90,7 @@ class Generator:
         kinds = [kind for kind in KINDS if kind != "service-intentions" and self._release.list_fields(KINDS[kind])]
         names = {"proxy-defaults": "global", "mesh": "mesh"}
         entries = (
-            self.create(KINDS[kind], kind=kind, name=names.get(kind, kind), create_index=1, modify_index=2)
+            fill_defaults(self.create(KINDS[kind], kind=kind, name=names.get(kind, kind), create_index=1, modify_index=2))
             for kind in sorted(kinds)
         )
         return {

@@ -236,6 +236,25 @@ def test_intentions_entry_has_the_index_that_clients_saw() -> None:
     assert sections["config_entries"][0]["ModifyIndex"] == 77
 
 
+@pytest.mark.parametrize("release", [OLD, NEW])
+def test_protocol_that_applies_is_written_into_service_defaults(release: Release) -> None:
+    entries = [
+        build_entry("proxy-defaults", "global", Config={"protocol": "http"}),
+        build_entry("service-defaults", "inherits", MaxInboundConnections=5),
+        build_entry("service-defaults", "own", MaxInboundConnections=5, Protocol="grpc"),
+        build_entry("service-defaults", "plain"),
+    ]
+    sections, _ = export_and_import(release, {"config_entries": entries})
+    assert [entry.get("Protocol", "") for entry in sections["config_entries"]] == ["", "http", "grpc", ""]
+
+
+def test_stored_route_gets_the_defaults_that_consul_fills_in_only_at_a_write() -> None:
+    rule = {"Matches": [{"Method": "get"}], "Services": [{"Name": "web"}]}
+    sections, _ = export_and_import(NEW, {"config_entries": [build_entry("http-route", "shop", Rules=[rule])]})
+    match = {"Method": "GET", "Path": {"Match": "prefix", "Value": "/"}}
+    assert sections["config_entries"][0]["Rules"] == [{"Matches": [match], "Services": [{"Name": "web", "Weight": 1}]}]
+
+
 def test_number_that_consul_cannot_load_is_a_loss() -> None:
     entry = build_entry("ingress-gateway", "in", Defaults={"MaxConnections": 2**32, "MaxPendingRequests": 2**32 - 1})
     sections, losses = export_and_import(NEW, {"config_entries": [entry]})

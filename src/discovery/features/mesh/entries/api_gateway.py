@@ -169,7 +169,7 @@ class RequestMatch(Part, frozen=True, kw_only=True):
     query: list[QueryMatch] | None = None
 
     def validate(self) -> None:
-        require_choice(replace(self, method=self.method.upper()), "method", *HTTP_METHODS)
+        require_choice(self, "method", *HTTP_METHODS)
 
 
 class URLRewrite(Part, frozen=True, kw_only=True):
@@ -246,12 +246,30 @@ class HTTPRoute(GatewayRoute, frozen=True, kw_only=True):
 
 
 def normalize_gateway(entry: APIGateway) -> APIGateway:
-    """Fill in the protocols, and drop the status, which clients cannot write."""
-    listeners = [replace(listener, protocol=listener.protocol.lower() or "tcp") for listener in entry.listeners or ()]
-    return replace(entry, listeners=listeners, status=EntryStatus())
+    return replace(entry, listeners=list(map(_normalize_listener, entry.listeners or ())))
+
+
+def _normalize_listener(listener: APIGatewayListener) -> APIGatewayListener:
+    certificates = [replace(each, kind=each.kind or "inline-certificate") for each in listener.tls.certificates or ()]
+    tls = replace(listener.tls, certificates=certificates or listener.tls.certificates)
+    return replace(listener, protocol=listener.protocol.lower() or "tcp", tls=tls)
 
 
 def normalize_route(entry: GatewayRoute) -> GatewayRoute:
-    """Fill in the kind of the parents, and drop the status, which clients cannot write."""
     parents = [replace(parent, kind=parent.kind or "api-gateway") for parent in entry.parents or ()]
-    return replace(entry, parents=parents or None, status=EntryStatus())
+    if isinstance(entry, HTTPRoute) and entry.rules:
+        entry = replace(entry, rules=list(map(_normalize_rule, entry.rules)))
+    return replace(entry, parents=parents or None)
+
+
+def _normalize_rule(rule: HTTPRouteRule) -> HTTPRouteRule:
+    matches = rule.matches and list(map(_normalize_match, rule.matches))
+    services = rule.services and [replace(service, weight=service.weight or 1) for service in rule.services]
+    return replace(rule, matches=matches, services=services)
+
+
+def _normalize_match(match: RequestMatch) -> RequestMatch:
+    path = match.path or PathMatch()
+    if path.match in ("", "prefix"):
+        path = PathMatch(match="prefix", value=path.value or "/")
+    return replace(match, method=match.method.upper(), path=path)

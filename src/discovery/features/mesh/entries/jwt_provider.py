@@ -1,14 +1,18 @@
 """The kind `jwt-provider`, and references to providers."""
 
 import re
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.model import base64_text
 from discovery.model.duration import Nanoseconds
 from discovery.model.errors import InvalidRequest
 
 from .base import NewerEntry, Part, require, require_choice, require_one, require_set
+
+_DEFAULT_CLOCK_SKEW_SECONDS: Final = 30
 
 
 class ClaimVerification(Part, frozen=True, kw_only=True):
@@ -152,3 +156,7 @@ class JWTProvider(NewerEntry, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require_set(self, "json_web_key_set")
+
+
+def normalize_provider(entry: JWTProvider) -> JWTProvider:
+    return replace(entry, clock_skew_seconds=entry.clock_skew_seconds or _DEFAULT_CLOCK_SKEW_SECONDS)

@@ -1,7 +1,8 @@
 """Validation and normalization of single config entries.
 
 This module has the rules of Consul 1.8.7, in its order and with its errors. Newer fields are checked by the `validate` methods of
-their records. Rules that depend on other entries are checked by the store (`state.config_entries`).
+their records. The store checks rules that depend on other entries (`state.config_entries`), and `problems` has
+the rules that stored entries may break.
 """
 
 import re
@@ -23,22 +24,25 @@ from discovery.model.proxy_values import check_entry
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts
-from .defaults import ProxyDefaults, ServiceDefaults
+from .defaults import ProxyDefaults, ServiceDefaults, UpstreamConfig
 from .gateways import IngressGateway, IngressListener, TerminatingGateway
 from .intentions import normalize_intentions
+from .jwt_provider import normalize_provider
 from .kinds import KINDS
 from .routing import ResolverFailover, ResolverRedirect, ServiceResolver, ServiceRouter, ServiceSplitter
 
 _SUBSET: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _MAX_SUBSET: Final = 63
-_MAX_FILTER: Final = 2048
+MAX_FILTER: Final = 2048
 _MAX_ALL_FILTERS: Final = 65_536
 _WEIGHTS: Final = 100
-_HOST: Final = re.compile(r"(\*|[^.]{1,63})(\.[^.]{1,63})*\.?")
+HOST: Final = re.compile(r"(\*|[^.]{1,63})(\.[^.]{1,63})*\.?")
 
 
-def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the name and content to store. Raises `InvalidRequest` if the entry is invalid."""
+def normalize_config_entry(
+    kind: str, name: str, document: Mapping[str, Any], stored: Mapping[str, Any] | None = None
+) -> tuple[str, dict[str, Any]]:
+    """Return the name and content that replace `stored`. Raises `InvalidRequest` if the entry is invalid."""
     if kind not in KINDS:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     if kind == "proxy-defaults" and name not in ("", "global"):
@@ -51,11 +55,21 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
         raise InvalidRequest(f"malformed configuration entry: {error}") from None
     if isinstance(entry, ServiceRouter | ServiceSplitter | ServiceResolver | NewerEntry):
         require(entry.name, "Name is required")
+    entry = fill_defaults(entry)
+    if isinstance(entry, api_gateway.APIGateway | api_gateway.GatewayRoute):
+        # Clients cannot write the status.
+        entry = replace(entry, status=api_gateway.EntryStatus())
     normalize = _NORMALIZERS.get(kind)
     if normalize is not None:
         entry = normalize(entry)
     validate_parts(entry)
     normalized: dict[str, Any] = msgspec.to_builtins(entry, enc_hook=str)
+    if kind == "service-defaults":
+        # Consul's agents add these fields, and so do our responses. Even an empty one changes the result of `find_protocol`,
+        # so it remains only in an entry that already has it.
+        for field in ("TransparentProxy", "EnvoyExtensions"):
+            if not normalized.get(field) and normalized.get(field) != (stored or {}).get(field):
+                normalized.pop(field, None)
     try:
         check_entry(kind, normalized)
         if kind == "http-route":
@@ -66,12 +80,25 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
     return entry.name, normalized
 
 
+def fill_defaults(entry: Any) -> Any:
+    """Return the record of an entry with the values that Consul fills in at a write, but not in a restore."""
+    return _FILLERS[entry.kind](entry) if entry.kind in _FILLERS else entry
+
+
 _FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
 """Kinds that have a single entry, with its name."""
 
 
 def _normalize_defaults(entry: ServiceDefaults) -> ServiceDefaults:
-    return replace(entry, protocol=entry.protocol.lower())
+    upstreams = entry.upstream_config
+    if upstreams is not None:
+        overrides = upstreams.overrides and list(map(_lower_protocol, upstreams.overrides))
+        upstreams = replace(upstreams, overrides=overrides, defaults=upstreams.defaults and _lower_protocol(upstreams.defaults))
+    return replace(entry, protocol=entry.protocol.lower(), upstream_config=upstreams)
+
+
+def _lower_protocol(upstream: UpstreamConfig) -> UpstreamConfig:
+    return replace(upstream, protocol=upstream.protocol.lower())
 
 
 def _normalize_proxy_defaults(entry: ProxyDefaults) -> ProxyDefaults:
@@ -160,7 +187,7 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
 def _limit_filters(filters: list[str]) -> None:
     """Refuse expensive filters, because agents compile each one again whenever the instances of the service change."""
     longest, total = max(map(len, filters), default=0), sum(map(len, filters))
-    require(longest <= _MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {_MAX_FILTER}")
+    require(longest <= MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {MAX_FILTER}")
     require(total <= _MAX_ALL_FILTERS, f"the Filters of all Subsets have {total} characters, and the limit is {_MAX_ALL_FILTERS}")
     budget = PatternBudget()
     for text in filters:
@@ -168,7 +195,7 @@ def _limit_filters(filters: list[str]) -> None:
             for pattern in _list_patterns(parse_filter(text)) if "matches" in text else ():
                 budget.compile(pattern)
         except FilterError:
-            # Consul stores a filter with a syntax error too. Agents compile none of its patterns, and warn about it.
+            # A stored entry may keep its syntax error (`problems`). Agents compile none of its patterns, and warn about it.
             continue
         except InvalidPattern as error:
             raise InvalidRequest(f"invalid Filter in Subsets: {error}") from None
@@ -241,7 +268,7 @@ def _validate_listener(listener: IngressListener, *, tls: bool) -> None:
     require(len(services) == 1 or protocol != "tcp", problem)
     for service in services:
         problem = f"Wildcard service name is only valid for protocol = 'http' {location}"
-        require(service.name != WILDCARD or protocol == "http", problem)
+        require(service.name != WILDCARD or protocol != "tcp", problem)
         require(bool(service.name), f"Service name cannot be blank {location}")
         if service.request_headers or service.response_headers:
             require(protocol != "tcp", f"Headers cannot be modified for the tcp protocol {location}")
@@ -261,7 +288,7 @@ def _validate_host(host: str, *, tls: bool) -> None:
         problem = "Host '*' is not allowed when TLS is enabled, all hosts must be valid DNS records to add as a DNSSAN"
         require(not tls, problem)
         return
-    require(_HOST.fullmatch(host) is not None, f'Host "{host}" must be a valid DNS hostname')
+    require(HOST.fullmatch(host) is not None, f'Host "{host}" must be a valid DNS hostname')
     problem = f'Host "{host}" is not valid, a wildcard specifier is only allowed as the leftmost label'
     require(WILDCARD not in host.removeprefix("*."), problem)
 
@@ -281,7 +308,6 @@ def _validate_terminating(entry: TerminatingGateway) -> TerminatingGateway:
 
 
 _NORMALIZERS: Final[dict[str, Callable[[Any], Any]]] = {
-    "service-defaults": _normalize_defaults,
     "proxy-defaults": _normalize_proxy_defaults,
     "service-router": _normalize_router,
     "service-splitter": _normalize_splitter,
@@ -289,7 +315,11 @@ _NORMALIZERS: Final[dict[str, Callable[[Any], Any]]] = {
     "ingress-gateway": _normalize_ingress,
     "terminating-gateway": _validate_terminating,
     "service-intentions": normalize_intentions,
+}
+_FILLERS: Final[dict[str, Callable[[Any], Any]]] = {
+    "service-defaults": _normalize_defaults,
     "api-gateway": api_gateway.normalize_gateway,
     "http-route": api_gateway.normalize_route,
     "tcp-route": api_gateway.normalize_route,
+    "jwt-provider": normalize_provider,
 }

@@ -137,7 +137,7 @@ def _find_ignored_settings(chain: Chain) -> Iterator[str]:
             ),
         }
         yield from (name for name, value in settings.items() if value)
-        yield from (name for split in node.splits or () for name in split.definition or ())
+        yield from (name for split in node.splits or () for name in split.definition or () if name.endswith("Headers"))
         for route in node.routes or ():
             match = route.definition.match
             for header in (match.http.header if match and match.http else None) or ():

@@ -6,6 +6,7 @@ and proposes it in the same term.
 
 import asyncio
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, Final
 
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange
@@ -14,10 +15,11 @@ from discovery.features.mesh.state.entry_limits import check_change, find_oversi
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, load_module
 from discovery.telemetry import fields
 
 _SCAN_PAUSE_SECONDS: Final = 5.0
@@ -44,6 +46,7 @@ class EntryWriter:
         await lock.acquire()
         try:
             await self.check(command)
+            is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(self._server.store, command.request)
             result = self._server.replica.propose(self._server.add_author(command))
         except BaseException:
             lock.release()
@@ -52,20 +55,32 @@ class EntryWriter:
         result.add_done_callback(lambda _: lock.release())
         if isinstance(value := await asyncio.shield(result), DiscoveryError):
             raise value
-        return value
+        # As in Consul, the deletion of a missing entry succeeds with any index. The stored command must keep its result.
+        return is_deleted or value
 
     async def check(self, command: Change) -> None:
-        """Refuse a change that exceeds a limit. Raises `NoLeader` if another leader may have changed the entries meanwhile."""
+        """Refuse a change that exceeds a limit or adds a problem.
+
+        Raises `NoLeader` if another leader may have changed the entries meanwhile.
+        """
         replica, store, pauses = self._server.replica, self._server.store, Pauses()
+        problems = await load_module("discovery.features.mesh.entries.problems")
         await replica.finish_entry()
         term, entries = replica.term, store.config_entries
         if not replica.leader_ready:
             raise NoLeader
-        for _ in _check(store, command):
+        steps = _check(store, command)
+        if isinstance(command, ConfigEntryChange):
+            steps = chain(steps, problems.refuse_new_problems(entries, command.request))
+        for _ in steps:
             await pauses.pause_if_due()
             await replica.finish_entry()
             if replica.term != term or store.config_entries is not entries:
                 raise NoLeader
+
+
+def _deletes_nothing(store: StateStore, request: ConfigEntryRequest) -> bool:
+    return request.op == "delete-cas" and store.config_entries.get(request.kind, request.name).value is None
 
 
 def _check(store: StateStore, command: Change) -> Iterator[None]:

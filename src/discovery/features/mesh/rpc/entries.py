@@ -17,6 +17,7 @@ from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
@@ -45,7 +46,7 @@ from . import access
 
 _log = logging.getLogger("discovery.server")
 
-_Normalize = Callable[[str, str, Any], tuple[str, dict[str, Any]]]
+_Normalize = Callable[[str, str, Any, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
 
 
@@ -111,7 +112,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 
 
 async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> Any:
-    command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
+    command = await _prepare_entry_change(server, request)
     entry = command.request.entry
     if request.kind in ("control-plane-request-limit", "rate-limit") and entry and entry.get("Mode") != "disabled":
         values = fields(kind=request.kind, name=command.request.name[:200])
@@ -127,7 +128,7 @@ async def _propose(server: ServerContext, writer: EntryWriter, command: Change) 
 
 async def _try_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> schema.ConfigEntryLocation:
     """Raise the error that the write would have, and change nothing."""
-    command = await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request)
+    command = await _prepare_entry_change(server, request)
     await writer.check(command)
     server.store.try_change(partial(server.store.feature(MeshState).handlers()[schema.ConfigEntryChange], command))
     return schema.ConfigEntryLocation(kind=request.kind, name=command.request.name, datacenter=server.options.datacenter)
@@ -137,6 +138,7 @@ async def _write_intention(server: ServerContext, writer: EntryWriter, request: 
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     _require_same_source(server.store, request)
+    _refuse_fixed_fields(server.store, request)
     if request.op == "delete" and request.intention is not None and not request.is_by_name:
         # An unknown ID needs no permission, so it must not reach the log.
         await server.dispatcher.wait_until_readable()
@@ -150,10 +152,13 @@ async def _load_normalize() -> _Normalize:
     return normalize
 
 
-def _validate_config_entry(normalize: _Normalize, request: r.ConfigEntryRequest) -> schema.ConfigEntryChange:
+async def _prepare_entry_change(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryChange:
     if request.op in ("delete", "delete-cas"):
         return schema.ConfigEntryChange(replace(request, token=""))
-    name, entry = normalize(request.kind, request.name, request.entry or {})
+    normalize = await _load_normalize()
+    await server.replica.finish_entry()
+    stored = server.store.config_entries.find(request.kind, request.name)
+    name, entry = await asyncio.to_thread(normalize, request.kind, request.name, request.entry or {}, stored)
     return schema.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
 
@@ -162,7 +167,7 @@ def _validate_intention(normalize: _Normalize, request: schema.IntentionRequest)
     if intention is None:
         raise InvalidRequest("Must provide an intention")
     now = runtime.now().isoformat().replace("+00:00", "Z")
-    intention = replace(intention, updated_at=now)
+    intention = replace(intention, updated_at=now, jwt=None)
     if request.op == "create":
         if intention.id:
             raise InvalidRequest("ID must be empty when creating a new intention")
@@ -185,6 +190,19 @@ def _require_same_source(store: StateStore, request: schema.IntentionRequest) ->
             )
 
 
+def _refuse_fixed_fields(store: StateStore, request: schema.IntentionRequest) -> None:
+    """Refuse a change of the destination, or of the JWT requirement that all its intentions share."""
+    intention = request.intention
+    if intention is None or request.op == "delete":
+        return
+    stored = store.feature(MeshState).intentions.get(intention.id).value if request.op == "update" else None
+    if stored is not None and pair_key(stored)[1] != pair_key(with_defaults(intention))[1]:
+        raise InvalidRequest("the destination of an intention cannot be changed: create a new intention, and delete this one")
+    entry = store.config_entries.find(SERVICE_INTENTIONS, intention.destination_name) or {}
+    if intention.jwt and intention.jwt != entry.get("JWT"):
+        raise InvalidRequest("JWT must be omitted or unchanged. Set it in the service-intentions entry.")
+
+
 def _normalize_named_intention(normalize: _Normalize, intention: schema.Intention) -> schema.Intention:
     """Validate the permissions of an intention; the store checks the rest. Drop its ID, because the names select it."""
     if not intention.has_local_source:
@@ -193,7 +211,7 @@ def _normalize_named_intention(normalize: _Normalize, intention: schema.Intentio
         return replace(intention, id="")
     source = {"Name": intention.source_name, "Action": intention.action, "Permissions": intention.permissions}
     try:
-        _, entry = normalize(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
+        _, entry = normalize(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]}, None)
     except RequestFailed as error:
         raise InvalidRequest(format_errors([error.text])) from None
     return replace(intention, id="", permissions=entry["Sources"][0].get("Permissions"))

@@ -20,7 +20,7 @@ from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.identifiers import fold
-from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
+from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
 from discovery.model.requests import ServiceDumpRequest
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
@@ -161,7 +161,7 @@ class _TopologyReader:
 
     def _exposes(self, gateway: dict[str, Any], name: str) -> bool:
         """Return whether an ingress gateway has a listener for a service. A wildcard covers only its own protocol."""
-        services = list_gateway_services(gateway, {name} - {CONSUL_SERVICE})
+        services = list_gateway_services(gateway, [name] if self._reads.matches_wildcard(gateway["Kind"], fold(name)) else [])
         listed = (each for each in services if fold(each.service.name) == fold(name))
         chain = self._compile(name, "")
         return any(not each.from_wildcard or (chain is not None and each.protocol == chain.protocol) for each in listed)

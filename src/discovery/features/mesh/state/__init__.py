@@ -3,6 +3,8 @@
 from collections.abc import Iterator, Mapping
 from typing import Final, Self
 
+from msgspec.structs import replace
+
 from discovery.features.mesh.schema import (
     CaChange,
     CaSerial,
@@ -96,5 +98,6 @@ class State(FeatureState):
         """Return all stored entries and all intentions. The entries have their private keys, which gateways need everywhere."""
         rows, intentions = self._entries.table.rows, self.intentions.list_all()
         entries = self._topics.read([rows[key] for key in sorted(rows)], CONFIG_ENTRIES)
-        both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=intentions.value)
+        plain = [replace(each, jwt=None) for each in intentions.value]
+        both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=plain)
         return QueryResult(max(entries.index, intentions.index), both, (*entries.topics, *intentions.topics))

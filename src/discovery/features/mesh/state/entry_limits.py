@@ -37,7 +37,7 @@ SOURCES: Final = Limit(5000, "Sources")
 _NAME: Final = Limit(1024, "characters in its Name")
 _SUBSETS: Final = Limit(1000, "Subsets")
 _PERMISSIONS: Final = Limit(MAX_EXPANDED_BYTES, "bytes of Permissions when each denial is repeated for all later ones that allow")
-_COMMON_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when its Name and Meta are repeated for all Sources")
+_COMMON_BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when its Name, Meta and JWT are repeated for all Sources")
 _REPEATED_SERVICE: Final = Limit(32, 'Listeners for the same service or for "*"')
 _WILDCARD_BYTES: Final = Limit(16 << 10, 'bytes in the settings of the service "*"')
 _UPSTREAM_BYTES: Final = Limit(16 << 10, "bytes in UpstreamConfig.Defaults or in one of its Overrides, which upstreams repeat")
@@ -88,7 +88,7 @@ def measure_sources(sources: Sequence[Sequence[ConfigEntry] | None], entry: Conf
             is_allowed = permission.get("Action") == "allow" and not permission.get("JWT")
             size += own + (denied if is_allowed else 0)
             denied += 0 if is_allowed else own
-    common = measure_bytes([entry.get("Name"), entry.get("Meta")])
+    common = measure_bytes([entry.get("Name"), entry.get("Meta"), entry.get("JWT")])
     return {SOURCES: len(sources), _PERMISSIONS: size, _COMMON_BYTES: len(sources) * common}
 
 

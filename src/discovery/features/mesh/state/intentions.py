@@ -6,10 +6,10 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import chain, product
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -143,6 +143,7 @@ class Intentions:
         entries.table.list_objects = _list_objects
         self._sources = _EntrySources()
         entries.table.observers.append(self._sources.update)
+        self._entries = entries
         self._changes = changes
         self._topics = topics
 
@@ -209,20 +210,21 @@ class Intentions:
 
     def get(self, intention_id: str) -> QueryResult[Intention | None]:
         row = self.table.rows.get(intention_id)
-        return self._topics.read(row and self._with_entry_indexes([row])[0], intention_topic(intention_id))
+        return self._topics.read(row and self._with_entry_fields([row])[0], intention_topic(intention_id))
 
-    def _with_entry_indexes(self, intentions: Iterable[Intention]) -> list[Intention]:
-        """Return intentions as Consul shows them: all with the same destination have the indexes of their common entry."""
+    def _with_entry_fields(self, intentions: Iterable[Intention]) -> list[Intention]:
+        """Return intentions as Consul shows them: each has the indexes and the JWT requirement of its destination's entry."""
 
         @cache
-        def find_indexes(destination: str) -> dict[str, int]:
+        def find_fields(destination: str) -> dict[str, Any]:
             sources = self.list_to(destination)
             return {
                 "create_index": min(source.create_index for source in sources),
                 "modify_index": max(source.modify_index for source in sources),
+                "jwt": (self._entries.find(SERVICE_INTENTIONS, destination) or {}).get("JWT"),
             }
 
-        return [replace(one, **find_indexes(one.destination_name)) if fits_in_entry(one) else one for one in intentions]
+        return [replace(one, **find_fields(one.destination_name)) if fits_in_entry(one) else one for one in intentions]
 
     def find_with_id(self, intention: Intention) -> Intention | None:
         """Return the row with the same source and destination."""
@@ -249,7 +251,7 @@ class Intentions:
         return chain(self.table.rows.values(), *self._sources.by_destination.values())
 
     def list_all(self) -> QueryResult[list[Intention]]:
-        return self._topics.read(self._with_entry_indexes(_sort_by_precedence(self._all())), INTENTIONS)
+        return self._topics.read(self._with_entry_fields(_sort_by_precedence(self._all())), INTENTIONS)
 
     def match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
         """Return the intentions that match each service, by precedence. `by` is "source" or "destination".
@@ -259,7 +261,7 @@ class Intentions:
         patterns = [set(product((namespace, WILDCARD), (name, WILDCARD))) for namespace, name in map(_fold_service, services)]
         uses = Counter(chain.from_iterable(patterns))
         rows: dict[ServiceName | None, list[Intention]] = {pattern: [] for pattern in uses}
-        for row in self._with_entry_indexes(row for row in self._all() if _find_pattern(row, by) in rows):
+        for row in self._with_entry_fields(row for row in self._all() if _find_pattern(row, by) in rows):
             rows[_find_pattern(row, by)].append(row)
         repeated = sum((count - 1) * measure_bytes(rows[pattern]) for pattern, count in uses.items() if count > 1)
         if repeated > _MAX_REPEATED_BYTES:
@@ -375,9 +377,13 @@ def _validate(intention: Intention) -> Iterator[str]:
 
 
 def _validate_lengths(intention: Intention) -> Iterator[str]:
-    meta = intention.meta or {}
     if _byte_length(intention.description) > _MAX_DESCRIPTION:
         yield f"Description exceeds maximum length {_MAX_DESCRIPTION}"
+    yield from validate_meta(intention.meta or {})
+
+
+def validate_meta(meta: Mapping[str, str]) -> Iterator[str]:
+    """Yield the problems in the metadata of an intention or an entry."""
     if len(meta) > _META_PAIRS:
         yield f"Meta exceeds maximum element count {_META_PAIRS}"
     for key, value in meta.items():

@@ -24,6 +24,7 @@ from discovery.features.mesh.entries.base import ConfigEntry
 from discovery.features.mesh.entries.defaults import ProxyDefaults
 from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
 from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.entries.rules import fill_defaults
 from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaAuthority, CaConfiguration, Intention
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
@@ -38,6 +39,7 @@ from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.state.acl import AccessControl, with_hash
 from discovery.state.database import Database, SnapshotLoader
+from discovery.state.discovery_chain import FindEntry, with_protocol
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
 from discovery.state.tables import Changes
 from discovery.state.templates import is_readable_by_consul
@@ -113,7 +115,7 @@ class Export:
         database = self._load_views()
         self._select_access_control(database.acl)
         self._select_queries()
-        self._select_mesh(database.feature(MeshState))
+        self._select_mesh(database.feature(MeshState), database.config_entries.find)
         self._select_virtual_ips()
         self._show = database.catalog.virtual_ips.show if release.has_new_records else without_virtual_ips
         self._records = [
@@ -303,14 +305,14 @@ class Export:
 
     # --- Service mesh ---
 
-    def _select_mesh(self, mesh: MeshState) -> None:
+    def _select_mesh(self, mesh: MeshState, find: FindEntry) -> None:
         """Select the entries that the release has. Intentions become either entries or records of their own."""
         documents = [each for each in self._sections["config_entries"] if each["Kind"] != SERVICE_INTENTIONS]
         views = [_to_entry(each) for each in mesh.list_entries(SERVICE_INTENTIONS).value]
         entries = []
         for document in documents:
             if document["Kind"] in KINDS and self._release.list_fields(KINDS[document["Kind"]]):
-                entries.append(_to_entry(document))
+                entries.append(fill_defaults(_to_entry(with_protocol(find, document))))
             else:
                 self._lose(f"configuration entries of the kind {document['Kind']}", document["Name"])
         intentions = []
@@ -365,7 +367,7 @@ class Export:
             self._lose(f"{_DENIED} (Permissions, JWT)", name)
             intention = replace(intention, action="deny", permissions=None)
         names = {"SourceName": intention.source_name, "DestinationName": intention.destination_name}
-        return replace(intention, id=intention.id or derive_id(names))
+        return replace(intention, jwt=None, id=intention.id or derive_id(names))
 
     def _encode_entry(self, entry: ConfigEntry) -> bytes:
         value: Any = self._to_go(entry, f"{entry.kind} entries", entry.name)
@@ -373,8 +375,12 @@ class Export:
             if (config := remove_nulls(entry.config)) != entry.config:
                 self._lose("field Config (its null values) of proxy-defaults entries", entry.name)
                 value[b"Config"] = config
+            protocol = (config or {}).get("protocol", "")
+            if not isinstance(protocol, str):
+                self._lose("field Config (its protocol, which is not a text) of proxy-defaults entries", entry.name)
+                value[b"Config"], protocol = {name: item for name, item in config.items() if name != "protocol"}, ""
             if self._release.has_new_records:
-                value[b"Protocol"] = (entry.config or {}).get("protocol", "")
+                value[b"Protocol"] = protocol
             value = _pack(value)
         return _encode_record(RecordType.CONFIG_ENTRY, _pack(entry.kind) + _pack({"Entry": value}))
 
