@@ -190,9 +190,14 @@ def last_index(agent: Agent) -> str:
     return str(agent.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"])
 
 
-def without_limits() -> Any:
+@contextmanager
+def without_limits() -> Iterator[None]:
     """Make the leader propose entries unchecked, as one of release 0.3.0 does."""
-    return patch("discovery.features.mesh.leader.entry_writer.check_change", lambda *_: iter(()))
+    with (
+        patch("discovery.features.mesh.leader.entry_writer.check_change", lambda *_: iter(())),
+        patch("discovery.features.mesh.entries.problems.refuse_new_problems", lambda *_: iter(())),
+    ):
+        yield
 
 
 def grow(agent: Agent, entries: list[Entry]) -> None:
@@ -327,10 +332,11 @@ def test_intentions_with_ids_count_as_sources(tmp_path: Path) -> None:
     with run_agent(tmp_path, "s1", "-dev") as agent:
         write(agent, intentions(4999))
         last, other = (agent.http("POST", "/v1/connect/intentions", body("a", name))["ID"] for name in ("web", "db"))
-        for method, path in (("POST", ""), ("PUT", f"/{other}")):
+        refusals = (("POST", "", "has 5001 Sources, expected at most 5000"), ("PUT", f"/{other}", "cannot be changed"))
+        for method, path, problem in refusals:
             status, text = request(agent, method, f"connect/intentions{path}", body("b"))
             assert status == 400
-            assert "has 5001 Sources, expected at most 5000" in text
+            assert problem in text
         agent.http("PUT", f"/v1/connect/intentions/{last}", body("b"))
 
 
