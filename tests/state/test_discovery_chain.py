@@ -98,7 +98,10 @@ def test_chain_leads_from_router_to_splitter_to_resolvers() -> None:
     compiled = compile_entries([*http("web", "api", MeshGateway={"Mode": "local"}), SUBSETS, splitter, router])
     assert (compiled.protocol, compiled.start_node) == ("http", "router:web.default.default")
     destination = {"Service": "web", "ServiceSubset": "v1"}
-    rest = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": "web", "Namespace": "default"}}
+    rest = {
+        "Match": {"HTTP": {"PathPrefix": "/"}},
+        "Destination": {"Service": "web", "Namespace": "default", "Partition": "default"},
+    }
     assert nodes_as_json(compiled) == {
         "router:web.default.default": {
             "Type": "router",

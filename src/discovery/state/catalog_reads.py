@@ -219,7 +219,7 @@ class CatalogReads:
         entry = next(filter(None, map(self._config_entries.table.rows.get, keys)), None)
         topics = [entry_topic(*key) for key in keys]
         if entry and (entry["Kind"] == TERMINATING_GATEWAY or has_wildcard(dict(entry))):
-            topics += (SERVICES, kind_topic(SERVICE_DEFAULTS))
+            topics += (SERVICES, kind_topic(SERVICE_DEFAULTS), kind_topic("proxy-defaults"))
         return self._topics.read(entry, *topics)
 
     def matches_wildcard(self, gateway_kind: str, name: str) -> bool:

@@ -492,7 +492,7 @@ def find_next_target(target: Target, resolver: ConfigEntry) -> Target:
 def _default_route(service: str) -> ServiceRoute:
     """Return the last route, which matches all requests that no other route matches."""
     match = RouteMatch(http=RouteHTTP(path_prefix="/"))
-    return ServiceRoute(match=match, destination=RouteDestination(service=service, namespace=_NAMESPACE))
+    return ServiceRoute(match=match, destination=RouteDestination(service=service, namespace=_NAMESPACE, partition=_PARTITION))
 
 
 # Hash of the overrides of a discovery chain, identical to Consul's `CustomizationHash`.

@@ -69,7 +69,7 @@ async def test_terminating_wildcard_lists_destinations_and_services_without_side
     assert [each.service.name for each in reply.services] == ["bank"]
 
 
-async def test_ingress_wildcard_lists_registered_services_of_the_mesh(rig: Rig) -> None:
+async def test_ingress_wildcard_lists_registered_services_of_the_mesh_with_its_protocol(rig: Rig) -> None:
     await rig.register("consul")
     await rig.register("plain")
     await rig.register("web-proxy", kind="connect-proxy", proxy=Proxy(destination_service_name="web"))
@@ -77,6 +77,8 @@ async def test_ingress_wildcard_lists_registered_services_of_the_mesh(rig: Rig) 
     await rig.write("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
     request = r.ServiceSpecificRequest(service_name="in", token=ROOT)
     reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.register("web"))
+    assert reply.services == []
+    reply = await rig.watch(CATALOG_GATEWAY_SERVICES, request, rig.write("proxy-defaults", "global", Config={"protocol": "http"}))
     assert [each.service.name for each in reply.services] == ["web"]
 
 

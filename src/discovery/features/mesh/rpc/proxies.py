@@ -24,6 +24,7 @@ from discovery.model.records import NodeService, Proxy, Upstream
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS
+from discovery.state.discovery_chain import find_protocol
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 
@@ -113,6 +114,10 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
             names.append(name)
     for linked in list_gateway_services(entry, names) if entry else ():
         await pause()
+        # The wildcard of an ingress listener covers only the services of its protocol.
+        protocol = find_protocol(server.store.config_entries.find, linked.service.name)
+        if linked.from_wildcard and linked.protocol not in ("", protocol):
+            continue
         kind = server.store.catalog_reads.find_linked_kind(fold(linked.service.name)) if entry["Kind"] == TERMINATING else ""
         services.append(msgspec.structs.replace(linked, service_kind=kind))
     return server.build_reply(IndexedGatewayServices, request, result.index or 1, services=services)
