@@ -1,6 +1,7 @@
 """Tests of names above existing names (RFC 8020), negative responses (RFC 2308) and aliases (RFC 1034, RFC 6604)."""
 
 from collections.abc import AsyncIterator
+from itertools import product
 
 import dns.flags
 import dns.message
@@ -10,7 +11,7 @@ import pytest
 
 from discovery.dns.options import DnsOptions
 from discovery.model.errors import RequestFailed
-from discovery.model.records import QueryTemplate
+from discovery.model.records import QueryTemplate, ServiceAddress
 from tests.dns.catalog import FakeCatalog, StoredQuery, reference_catalog
 from tests.dns.helpers import Client, Response, running_server
 from tests.dns.test_recursors import make_response, respond_servfail, running_upstream
@@ -265,3 +266,19 @@ async def test_failure_of_recursors_is_not_an_empty_response() -> None:
             assert list_data(await client.query("four.service.consul", "SRV")) == ["1 1 1 four.example.com."]
             response = await client.send(dns.message.make_query("four.service.consul", "A", flags=0))
             assert (response.rcode, list_data(response)) == ("NOERROR", ["four.example.com."])
+
+
+async def test_answer_has_the_type_of_the_question_whatever_the_tagged_addresses_are() -> None:
+    catalog, addresses = FakeCatalog(), ("", "192.0.2.1", "2001:db8::1", "::ffff:192.0.2.2")
+    cases = list(product(addresses, repeat=3))
+    for number, (plain, v4, v6) in enumerate(cases):
+        tagged = {"lan_ipv4": v4, "lan_ipv6": v6}
+        node = catalog.add_node(f"n{number}", plain or "192.0.2.3", tagged=tagged)
+        own = {tag: ServiceAddress(address, 1) for tag, address in tagged.items()}
+        catalog.add_service(node, f"n{number}", 1, address=plain, tagged=own)
+    async with running_server(catalog, DnsOptions()) as client:
+        for number, kind, question in product(range(len(cases)), ("service", "node"), ("A", "AAAA")):
+            response = await client.query(f"n{number}.{kind}.consul", question)
+            types = {records.rdtype.name for records in response.message.answer}
+            assert types <= {question}, cases[number]
+            assert types or (":" in cases[number][0].removeprefix("::ffff:")) != (question == "AAAA"), cases[number]

@@ -92,9 +92,9 @@ def _select_address(plain: str, tagged: Mapping[str, str] | None, families: Fami
         v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
         if use_wan:
             plain, v4, v6 = tagged.get("wan", plain), tagged.get("wan_ipv4", v4), tagged.get("wan_ipv6", v6)
-        if v6 and _V6 in families:
-            return v6, pack_address(v6)
-        if v4 and _V4 in families:
-            return v4, pack_address(v4)
+        for family, text in ((_V6, v6), (_V4, v4)):
+            # The catalog accepts any text under these tags, including an address of the other family.
+            if text and family in families and len(address := pack_address(text)) in (0, *families):
+                return text, address
     address = pack_address(plain)
     return (plain, address) if not address or len(address) in families else ("", b"")
