@@ -70,6 +70,9 @@ def test_rule_that_gives_no_valid_name_refuses_login(name: str) -> None:
         ),
         (create_rule("service", "${value.user}"), r"unknown variable accessed: value.user \(known: value.team\)"),
         (create_rule("service", "a b"), "invalid name"),
+        (create_rule("role", "A B"), "invalid Name"),
+        (create_rule("role", "${value.team"), "invalid Name"),
+        (create_rule("policy", "${value.team}.x"), "invalid Name"),
         (create_rule("service", ""), "no BindName is set"),
         (create_rule("zap", "a"), 'Invalid Binding Rule: unknown BindType "zap"'),
     ],
@@ -79,3 +82,4 @@ async def test_rule_that_cannot_work_is_refused(rule: BindingRule, reason: str) 
     with pytest.raises(RequestFailed, match=reason):
         await check_rule(rule, method)
     await check_rule(create_rule("service", "${value.team}", 'value.team == "x"'), method)
+    await check_rule(create_rule("policy", "builtin/global-read-only"), method)

@@ -78,6 +78,8 @@ def write_role(**fields: Any) -> Any:
     [
         (create(accessor_id=TOKEN.accessor), "AccessorID is already in use"),
         (create(secret_id=TOKEN.secret), "SecretID is already in use"),
+        (create(accessor_id=TOKEN.secret), "AccessorID is already in use"),
+        (create(secret_id=TOKEN.accessor), "SecretID is already in use"),
         (create(accessor_id="short"), "lookup by accessor"),
         (create(secret_id="short"), "not a valid UUID"),
         (create(secret_id=ID[0]), "reserved"),
@@ -111,6 +113,7 @@ def write_role(**fields: Any) -> Any:
         (write_role(id=ID[9]), "cannot find"),
         (write_role(id=""), "already exists"),
         (write_role(name="a/b"), "invalid Name"),
+        (write_role(name="a" * 257), "invalid Name"),
         (write_role(policies=[AclLink(ID[9])]), "No such policy"),
         (write_role(node_identities=[NodeIdentity("n1")]), "datacenter"),
     ],
@@ -123,9 +126,9 @@ def test_invalid_write_is_refused(acl: AccessControl, write: Any, problem: str) 
 NODE = NodeIdentity("n1", "dc1")
 DNS = TemplatedPolicy("builtin/dns")
 SERVICES = [
-    ServiceIdentity(name, list(where) or None) for name, where in zip("aabbccd", ["2", "1", "1", "", "", "1", "1"], strict=True)
+    ServiceIdentity(name, list(where) or None) for name, where in zip("aabbccd", ["2", "1", "1", "", "", "1", ""], strict=True)
 ]
-MERGED = [ServiceIdentity("a", ["1", "2"]), ServiceIdentity("b"), ServiceIdentity("c"), ServiceIdentity("d", ["1"])]
+MERGED = [ServiceIdentity("a", ["1", "2"]), ServiceIdentity("b", ["1"]), ServiceIdentity("c", ["1"]), ServiceIdentity("d")]
 LINKS = [AclLink(name=ROLE_POLICY.name), AclLink(POLICY.id), AclLink(ROLE_POLICY.id)]
 
 
@@ -150,6 +153,7 @@ LINKS = [AclLink(name=ROLE_POLICY.name), AclLink(POLICY.id), AclLink(ROLE_POLICY
         (write_policy(rules="", datacenters=["dc1"]), {"id": POLICY.id, "rules": "", "datacenters": ["dc1"]}),
         (write_policy(name="a/b", datacenters=[]), {"name": "a/b", "datacenters": None}),
         (write_policy(GLOBAL_MANAGEMENT, name="renamed"), {"name": "renamed"}),
+        (write_role(name="a" * 256), {"name": "a" * 256}),
         (write_role(policies=LINKS), {"id": ROLE.id, "policies": [AclLink(ID[2]), AclLink(ID[1])], "node_identities": None}),
         (
             write_role(service_identities=SERVICES, node_identities=[NODE] * 2),

@@ -19,14 +19,15 @@ MIN_LIFETIME: Final = Duration.from_seconds(60)
 MAX_LIFETIME: Final = Duration.from_seconds(100 * 365 * 24 * 3600)
 """Limit that keeps the time of the expiry within 64 bits."""
 _RESERVED: Final = "00000000-0000-0000-0000-0000000000"
-_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
+_ROLE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}")
 _POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+/?[A-Za-z0-9_-]*")
 
 
-def _check_name(noun: str, name: str) -> None:
+def check_name(noun: str, name: str) -> None:
+    """Raise `InvalidRequest` if a new object cannot have this name. `noun` is `Policy` or `Role`."""
     if not name:
         raise InvalidRequest(f"Invalid {noun}: no Name is set")
-    pattern, slash = (_POLICY_NAME, "a single '/', ") if noun == "Policy" else (_NAME, "")
+    pattern, slash = (_POLICY_NAME, "a single '/', ") if noun == "Policy" else (_ROLE_NAME, "")
     if not pattern.fullmatch(name):
         raise InvalidRequest(f"Invalid {noun}: invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed")
     if name.lower().startswith("builtin/"):
@@ -42,9 +43,10 @@ def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: boo
     Raises `InvalidRequest`.
     """
     if token.accessor_id:
-        _check_new_id("AccessorID", token.accessor_id, exists=_find_by_accessor(acl, token.accessor_id) is not None)
+        _require_accessor(token.accessor_id)
+        _check_new_id(acl, "AccessorID", token.accessor_id)
     if token.secret_id:
-        _check_new_id("SecretID", token.secret_id, exists=acl.find_token(token.secret_id) is not None)
+        _check_new_id(acl, "SecretID", token.secret_id)
     if token.auth_method and not is_login:
         raise InvalidRequest("AuthMethod field is disallowed outside of Login")
     row = TokenRow(
@@ -63,21 +65,21 @@ def create_management_token(secret: str, description: str, now: int) -> TokenRow
     return TokenRow(runtime.create_uuid(), secret, description, policies=(GLOBAL_MANAGEMENT.id,), created=now)
 
 
-def _check_new_id(field: str, value: str, *, exists: bool) -> None:
+def _check_new_id(acl: AccessControl, field: str, value: str) -> None:
     if not is_uuid(value):
         raise InvalidRequest(f"Invalid Token: {field} is not a valid UUID")
-    if exists:
+    # Accessors appear in lists and logs, so none of them may be the secret of another token.
+    if value in acl.tokens.rows or acl.find_token(value) is not None:
         raise InvalidRequest(f"Invalid Token: {field} is already in use")
     if value.startswith(_RESERVED):
         raise InvalidRequest(f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
 
 
-def _find_by_accessor(acl: AccessControl, accessor: str) -> TokenRow | None:
+def _require_accessor(accessor: str) -> None:
     try:
         require_uuid(accessor, "acl token")
     except RequestFailed as error:
         raise InvalidRequest(f"Failed acl token lookup by accessor: {error.text}") from None
-    return acl.tokens.rows.get(accessor)
 
 
 def _find_expiry(token: AclToken, now: int) -> int:
@@ -106,7 +108,8 @@ def update_token(acl: AccessControl, token: AclToken, now: int) -> TokenRow:
     Raises `InvalidRequest`.
     """
     accessor = token.accessor_id
-    row = _find_by_accessor(acl, accessor)
+    _require_accessor(accessor)
+    row = acl.tokens.rows.get(accessor)
     if row is None or 0 < row.expires <= now:
         raise InvalidRequest(f"Cannot find token {quote(accessor)}")
     if token.secret_id not in ("", row.secret):
@@ -156,12 +159,10 @@ def _resolve_links(
 
 
 def _merge_services(identities: Iterable[ServiceIdentity]) -> tuple[ServiceIdentity, ...]:
-    """Return one identity for each service. It applies in all datacenters if one of those for the service does."""
-    merged: dict[str, set[str] | None] = {}
+    """Return one identity for each service. It applies in all datacenters only if none of those for the service names one."""
+    merged: dict[str, set[str]] = {}
     for identity in identities:
-        datacenters = set(identity.datacenters) if identity.datacenters else None
-        known = merged.get(identity.service_name, set())
-        merged[identity.service_name] = None if datacenters is None or known is None else known | datacenters
+        merged.setdefault(identity.service_name, set()).update(identity.datacenters or ())
     return tuple(ServiceIdentity(name, sorted(datacenters) if datacenters else None) for name, datacenters in merged.items())
 
 
@@ -178,7 +179,7 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
         if existing is None:
             raise InvalidRequest(f"cannot find policy {policy.id}")
     if existing is None or policy.name != existing.name or not policy.name:
-        _check_name("Policy", policy.name)
+        check_name("Policy", policy.name)
     same_name = acl.find_policy(policy.name)
     if same_name is not None and same_name.id != policy.id:
         article = "A Policy with Name" if existing is None else "A policy with name"
@@ -220,7 +221,7 @@ def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
         if role.id not in acl.roles.rows:
             raise InvalidRequest(f"cannot find role {role.id}")
         check_role_change(acl.roles.rows[role.id])
-    _check_name("Role", role.name)
+    check_name("Role", role.name)
     same_name = acl.find_role(role.name)
     if same_name is not None and same_name.id != role.id:
         raise NameTaken(f"Invalid Role: A Role with Name {quote(role.name)} already exists")

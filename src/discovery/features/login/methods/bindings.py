@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.acl.identities import check_identities
+from discovery.acl.identities import GLOBAL_READ_ONLY, check_identities
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import (
     AclLink,
@@ -21,6 +21,7 @@ from discovery.model.acl import (
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.filters.syntax import FilterError
+from discovery.server.access.tokens import check_name
 from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, OIDC, Attributes, ServiceAccount, from_claims, from_service_account
@@ -78,8 +79,14 @@ async def check_rule(rule: BindingRule, method: AuthMethod) -> None:
         raise InvalidRequest("Invalid Binding Rule: no BindName is set")
     if rule.bind_type not in _BIND_TYPES:
         raise InvalidRequest(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
+    sample = Bindings([], [], [], [], [])
     try:
-        _add(Bindings([], [], [], [], []), rule, attributes.variables, datacenter="dc1")
+        _add(sample, rule, attributes.variables, datacenter="dc1")
+        for link in sample.roles:
+            check_name("Role", link.name)
+        for link in sample.policies:
+            if link.name != GLOBAL_READ_ONLY.name:
+                check_name("Policy", link.name)
     except (_UnknownVariable, RequestFailed) as error:
         raise InvalidRequest(f"Invalid Binding Rule: invalid BindName: {error}") from None
 
