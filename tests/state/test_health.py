@@ -252,7 +252,7 @@ def test_checks_can_be_read_by_service_and_state(harness: StoreHarness) -> None:
         state: len(join_result(harness.store.catalog_reads.checks_in_state(state)).value)
         for state in ("any", "passing", "critical", "warning", "PASSING")
     }
-    assert states == {"any": 5, "passing": 4, "critical": 1, "warning": 0, "PASSING": 0}
+    assert states == {"any": 5, "passing": 4, "critical": 1, "warning": 0, "PASSING": 4}
     order = [(found.node, found.check_id) for found in join_result(harness.store.catalog_reads.checks_in_state("any")).value]
     assert order == sorted(order, key=lambda key: (key[0].lower(), key[1].lower()))
 
@@ -274,3 +274,14 @@ def test_health_of_unknown_services_is_not_cached(harness: StoreHarness) -> None
     for number in range(100):
         harness.store.catalog_reads.check_service_nodes(f"none-{number}")
     assert len(harness.store._database.catalog.health_cache) == 0
+
+
+@pytest.mark.parametrize("status", ["passing", "critical", "odd"])
+def test_state_of_checks_is_read_in_any_letter_case(status: str) -> None:
+    harness = StoreHarness()
+    harness.register("n1", checks=[check("a", status=status)])
+    watch = harness.watch(*harness.store.catalog_reads.checks_in_state(status.title()).topics)
+    harness.register("n1", checks=[check("b", status=status.upper())])
+    assert watch.fired
+    found = join_result(harness.store.catalog_reads.checks_in_state(status.title())).value
+    assert [each.check_id for each in found] == ["a", "b"]

@@ -182,7 +182,7 @@ class CatalogModel(msgspec.Struct):
         )
 
     def service_checks(self, name: str) -> list[m.HealthCheck]:
-        return self.checks_where(lambda _, check: bool(check.service_id) and check.service_name.lower() == name)
+        return self.checks_where(lambda _, check: check.service_name.lower() == name)
 
     def services_on(self, node: str) -> list[m.NodeService]:
         return [service for key, service in sorted(self.services.items()) if key[0] == node]

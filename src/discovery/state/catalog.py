@@ -82,7 +82,7 @@ def service_topic(name: str) -> Topic:
 
 
 def service_checks_topic(name: str) -> Topic:
-    """Return the topic of the checks of a service's instances, without node-level checks."""
+    """Return the topic of the checks that name a service."""
     return ("service-checks", name)
 
 
@@ -389,14 +389,15 @@ class Catalog:
 
     def _touch_check(self, node: str, check: HealthCheck) -> None:
         self._topics.touch(CHECKS, node_checks_topic(node))
-        exists = check.status in _STANDARD_STATUSES or bool(self.checks.not_passing_by_status[check.status])
-        self._touch_or_delete(state_topic(check.status), exists=exists)
+        status = fold(check.status)
+        exists = status in _STANDARD_STATUSES or bool(self.checks.not_passing_by_status[status])
+        self._touch_or_delete(state_topic(status), exists=exists)
         if check.service_id:
-            name = fold(check.service_name)
             self._touch_instance((node, fold(check.service_id)))
-            self._touch_or_delete(service_checks_topic(name), exists=bool(self.checks.by_service[name]))
         else:
             self._touch_node_services(node)
+        if name := fold(check.service_name):
+            self._touch_or_delete(service_checks_topic(name), exists=bool(self.checks.by_service[name]))
 
     def _touch_node_services(self, node: str) -> None:
         for key in self.services.by_node[node]:

@@ -317,7 +317,7 @@ class CatalogReads:
         return self._topics.read(self._list_checks(self._checks.by_node[fold(node)]), node_checks_topic(fold(node)))
 
     def service_checks(self, name: str, meta: MetaFilters = None) -> QueryResult[list[HealthCheck]]:
-        """Return the checks of a service's instances, without node-level checks."""
+        """Return the checks that name a service. Those of nodes usually do not."""
         keys = self._checks.by_service[fold(name)]
         found = self._list_checks(self._filter_by_node_meta(keys, meta) if meta else keys)
         return self._topics.read(found, service_checks_topic(fold(name)), *((NODES,) if meta else ()))
@@ -325,6 +325,7 @@ class CatalogReads:
     def checks_in_state(
         self, state: str, meta: MetaFilters = None, *, with_times: bool = False
     ) -> QueryResult[Chunks[HealthCheck]]:
+        state = fold(state)
         topics = (CHECKS if state == ANY else state_topic(state), *((NODES,) if meta else ()))
         if state not in (ANY, PASSING) and not with_times:
             keys = self._checks.not_passing_by_status[state]
@@ -335,7 +336,7 @@ class CatalogReads:
             if not has_meta(rows.node.meta, meta):
                 return []
             checks = map(with_status_time, rows.checks, rows.status_times) if with_times else rows.checks
-            return [check for check in checks if state in (ANY, check.status)]
+            return [check for check in checks if state in (ANY, check.status) or state == fold(check.status)]
 
         return self._scan(list_items, *topics)
 

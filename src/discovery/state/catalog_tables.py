@@ -117,9 +117,9 @@ class CheckTable(Table[Key, HealthCheck]):
         )
         """Checks by the key of their instance. Node-level checks have the key (node, "")."""
         self.by_service: SortedIndex[str, Key, HealthCheck] = SortedIndex(_service_of_check)
-        """Checks by the folded service name that the instance had when the check was registered."""
+        """Checks by the folded service name that the instance had when the check was registered, or that a node check names."""
         self.not_passing_by_status: Index[str, Key, HealthCheck] = Index(
-            lambda _key, check: (check.status,) if check.status != PASSING else ()
+            lambda _key, check: (fold(check.status),) if check.status != PASSING else ()
         )
         self.by_session_name: Index[tuple[str, str], Key, HealthCheck] = Index(
             lambda key, check: ((key[0], check.definition.session_name),) if is_session_check(check) else ()
@@ -135,4 +135,4 @@ def with_status_time(check: HealthCheck, time: str | None) -> HealthCheck:
 
 
 def _service_of_check(_key: Key, check: HealthCheck) -> tuple[str, ...]:
-    return (fold(check.service_name),) if check.service_id else ()
+    return (fold(check.service_name),) if check.service_name else ()
