@@ -4,6 +4,7 @@ Source: Consul HTTP API documentation (`agent/service/register`, `agent/check/re
 """
 
 import ipaddress
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -25,6 +26,7 @@ from discovery.model.records import (
 )
 from discovery.model.service_rules import (
     find_default_port,
+    find_mesh_mistakes,
     format_errors,
     validate_mesh_service,
     validate_metadata,
@@ -44,6 +46,7 @@ _INVALID_CHECK: Final = {FILE: "Check is not valid: ", REMOTE: "Invalid check: "
 
 STATUSES: Final = (PASSING, WARNING, CRITICAL)
 _ANY_ADDRESS: Final = ("0.0.0.0", "::", "[::]")
+_IP_VERSIONS: Final = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
 
 # --- Services --------------------------------------------------------------------------------------------------------
@@ -120,12 +123,32 @@ def _fill_upstream_types(proxy: Proxy) -> Proxy:
 def _tagged_addresses(spec: ServiceSpec) -> dict[str, ServiceAddress] | None:
     """Return the given tagged addresses. If the service address is an IP address, add it as LAN and WAN address."""
     tagged = dict(spec.tagged_addresses or {})
-    try:
-        version = ipaddress.ip_address(spec.address).version
-    except ValueError:
+    version = _find_ip_version(spec.address)
+    if not version:
         return tagged or None
     own = ServiceAddress(spec.address, find_port(spec))
     return {f"lan_ipv{version}": own, f"wan_ipv{version}": own} | tagged
+
+
+def _find_ip_version(text: str) -> int:
+    """Return 4, 6, or 0 if `text` is not an IP address. An IPv4 address in the notation of IPv6 counts as IPv4, as in DNS."""
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        return 0
+    return 6 if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is None else 4
+
+
+def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
+    """Yield the errors that release 0.3.0 has accepted. The API refuses them, but a file with one must not prevent the start."""
+    if isinstance(definition, CheckSpec):
+        if definition.failures_before_warning > definition.failures_before_critical:
+            yield "FailuresBeforeWarning is above FailuresBeforeCritical, so the check would become critical without a warning"
+        return
+    for tag, tagged in (definition.tagged_addresses or {}).items():
+        if tag in _IP_VERSIONS and _find_ip_version(tagged.address) != _IP_VERSIONS[tag]:
+            yield f'Tagged address {tag} is "{tagged.address}", expected an IPv{_IP_VERSIONS[tag]} address'
+    yield from find_mesh_mistakes(definition)
 
 
 # --- Checks ----------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import msgspec
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
-from discovery.model.records import CONSUL_SERVICE, is_reserved
+from discovery.model.records import CONSUL_SERVICE, NodeService, is_reserved
 from discovery.model.sizes import describe_excess
 from discovery.telemetry import fields
 
@@ -17,6 +17,7 @@ from .definitions import (
     FILE,
     assign_check_id,
     create_node_service,
+    find_mistakes,
     find_port,
     list_service_checks,
     require_scripts_allowed,
@@ -79,6 +80,13 @@ def prepare_check(spec: CheckSpec, source: str, settings: Settings, services: Co
         raise NotFound(f'ServiceID "{spec.service_id}" does not exist')
     require_scripts_allowed(spec, source, settings)
     return assign_check_id(spec)
+
+
+def refuse_mistakes(*definitions: NodeService | CheckSpec) -> None:
+    """Raise `InvalidRequest` for the first mistake in definitions from the API."""
+    for definition in definitions:
+        for problem in find_mistakes(definition):
+            raise InvalidRequest(problem)
 
 
 def require_free_ids(
@@ -162,20 +170,25 @@ def prepare_file_definitions(
     known = FoldedDict((key, None) for key in (*prepared, *(key for key, entry in registered.items() if entry.source != FILE)))
     specs = [check for service in prepared.values() for check in service.checks]
     specs += [prepare_file_check(check, settings, known) for check in checks]
-    _warn_of_excess(prepared.values(), specs)
+    _warn_of_problems(prepared.values(), specs)
     others = FoldedDict((key, entry) for key, entry in registered_checks.items() if entry.source != FILE)
     return FileDefinitions(prepared, _assign_unique_ids(specs, others))
 
 
-def _warn_of_excess(services: Iterable[PreparedService], checks: Iterable[CheckSpec]) -> None:
-    """Name the definitions above a limit. An error would keep the agent from starting after an upgrade."""
-    records: list[tuple[str, str, msgspec.Struct]] = [("check", check.check_id, check) for check in checks]
+def _warn_of_problems(services: Iterable[PreparedService], checks: Iterable[CheckSpec]) -> None:
+    """Name the definitions above a limit or with a mistake. An error would keep the agent from starting after an upgrade."""
+    records: list[tuple[str, str, NodeService | CheckSpec]] = [("check", check.check_id, check) for check in checks]
     records += (("service", service.service_id, create_node_service(service.spec)) for service in services)
     for kind, name, record in records:
         if excess := describe_excess(record):
             _log.warning(
                 "definition in a configuration file is above a limit, so the servers may refuse it; shorten the field",
                 extra=fields(kind=kind, id=name[:200], problem=excess),
+            )
+        for problem in find_mistakes(record):
+            _log.warning(
+                "definition in a configuration file has a mistake, but is registered; correct the field",
+                extra=fields(kind=kind, id=name[:200], problem=problem),
             )
 
 

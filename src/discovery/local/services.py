@@ -64,6 +64,7 @@ from .registration import (
     prepare_check,
     prepare_file_definitions,
     prepare_service,
+    refuse_mistakes,
     rename_duplicate,
     require_free_ids,
 )
@@ -211,7 +212,9 @@ class LocalState:
         for sidecar in prepared[1:]:
             require_sizes(sidecar.spec)
         checks = [check for service in prepared for check in service.checks]
-        permit([create_node_service(service.spec) for service in prepared], checks)
+        services = [create_node_service(service.spec) for service in prepared]
+        refuse_mistakes(*services, *checks)
+        permit(services, checks)
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
         for service in prepared:
             self._register(service)
@@ -343,6 +346,7 @@ class LocalState:
         permit([], [assign_check_id(spec)])
         service = self._registry.services.get(spec.service_id)
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
+        refuse_mistakes(prepared)
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
         is_new = prepared.check_id not in self._registry.checks
         self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)

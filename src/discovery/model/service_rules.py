@@ -9,7 +9,7 @@ from typing import Final
 
 from .identifiers import join_host_port
 from .limits import MAX_PORT
-from .records import Connect, ExposePath, Proxy, ServicePort, Upstream, Weights
+from .records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstream, Weights
 
 CONNECT_PROXY: Final = "connect-proxy"
 INGRESS_GATEWAY: Final = "ingress-gateway"
@@ -96,6 +96,25 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
         yield from _validate_proxy(proxy, connect, has_listener=bool(port or socket_path))
     elif kind in GATEWAYS:
         yield from _validate_gateway(kind, port, proxy, connect)
+
+
+def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
+    """Yield the settings with which connections of the mesh would fail or reach another service.
+
+    Release 0.3.0 has stored such services. So these rules apply only to new registrations, and never to an entry of the log.
+    """
+    if service.connect.native and not (service.port or service.ports or service.socket_path):
+        yield "A service with Connect.Native needs a Port or a SocketPath"
+    if service.kind != CONNECT_PROXY:
+        return
+    if service.proxy.destination_service_name == "*":
+        yield 'Proxy.DestinationServiceName is "*", expected the name of one service'
+    for upstream in service.proxy.upstreams or ():
+        if upstream.destination_name == "*" and not upstream.centrally_configured:
+            yield 'The DestinationName of an upstream is "*", expected the name of one service'
+        places = (upstream.datacenter, upstream.destination_peer, upstream.destination_partition not in ("", "default"))
+        if sum(map(bool, places)) > 1:
+            yield f'Upstream "{upstream.destination_name}" has more than one of Datacenter, DestinationPeer, DestinationPartition'
 
 
 def _validate_proxy(proxy: Proxy, connect: Connect, *, has_listener: bool) -> Iterator[str]:

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.daemon.forwarding import views
@@ -154,7 +154,11 @@ class Scenario:
     async def record(self) -> None:
         leader = await self.cluster.leader()
         for number, query in enumerate(QUERIES):
-            reply = await leader.call(READ, replace(query, allow_stale=False))
+            try:
+                reply = await leader.call(READ, replace(query, allow_stale=False))
+            except PermissionDenied:
+                self.latest.pop(number, None)
+                continue
             self.expected[number, reply.index] = (reply.nodes, reply.results_filtered_by_acls)
             self.latest[number] = reply.index
 
@@ -167,6 +171,10 @@ class Scenario:
     async def compare(self) -> None:
         """Compare each reply of the views, until they have the latest index."""
         for number, query in enumerate(QUERIES):
+            if number not in self.latest:
+                with pytest.raises(DiscoveryError, check=is_refusal):
+                    await self.client.read(query, min_query_index=1)
+                continue
             async with asyncio.timeout(TIMEOUT):
                 while True:
                     reply = (await self.client.read_view(query)).reply
@@ -376,6 +384,20 @@ async def test_token_does_not_read_the_view_of_one_that_has_just_got_more_permis
             assert list_nodes((await client.read_view(replace(WEB, token="first"))).reply) == ["a", "b"]
             assert list_nodes(await client.read(STALE, token="second")) == ["a"]
             assert list_nodes(await client.read(WEB, token="second", min_query_index=1)) == ["a"]
+
+
+async def test_view_of_proxies_is_refused_once_their_service_is_hidden(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path) as (cluster, tokens), start_client(cluster) as client:
+        native = NodeService(service="web", port=1, connect=Connect(native=True))
+        registration = r.RegisterRequest(node="a", address="10.0.0.1", service=native, token=ROOT)
+        await (await cluster.leader()).call(methods.CATALOG_REGISTER, registration)
+        request = replace(STALE, connect=True, token=await tokens.grant("t", *PERMISSIONS[0]))
+        waiting = await client.start_waiting(request)
+        await tokens.grant("t", "node:read")
+        with pytest.raises(DiscoveryError, check=is_refusal):
+            await waiting
+        with pytest.raises(DiscoveryError, check=is_refusal):
+            await client.read(request, min_query_index=1)
 
 
 # --- Limits ---

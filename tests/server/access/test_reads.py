@@ -13,8 +13,9 @@ from discovery.acl.settings import AccessOptions
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.deregister_everywhere import build_marker, build_marker_prefix
+from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
-from discovery.model.records import DirEntry, NodeService, PreparedQuery, Proxy, QueryService, Session
+from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
 from tests.server.rig import Cluster, wait_until
 
 from .tokens import ROOT, Tokens, start_protected_cluster
@@ -180,10 +181,29 @@ async def test_proxies_are_visible_only_with_their_service(client: Client) -> No
     proxy = NodeService(id="p", service="proxy", kind="connect-proxy", port=1, proxy=Proxy("web"))
     await client.call(methods.CATALOG_REGISTER, r.RegisterRequest(node="n1", address="10.0.0.1", service=proxy))
     await client.tokens.grant("t", "service:read:proxy", "node:read")
-    assert (await client.call(methods.HEALTH_SERVICE_NODES, request, "t")).nodes == []
+    for refused in (request, replace(request, connect=False, ingress=True)):
+        with pytest.raises(PermissionDenied, match="service:read"):
+            await client.call(methods.HEALTH_SERVICE_NODES, refused, "t")
     assert (await client.call(methods.CATALOG_SERVICE_NODES, request, "t")).service_nodes == []
     await client.tokens.grant("t", "service:read", "node:read")
     assert len((await client.call(methods.HEALTH_SERVICE_NODES, request, "t")).nodes) == 1
+
+
+async def test_node_check_that_names_a_service_is_listed_with_it(client: Client) -> None:
+    request = r.ServiceSpecificRequest(service_name="db")
+    await client.register("n1", "w", "web")
+    waiting = await client.start_waiting(methods.HEALTH_SERVICE_CHECKS, request, ROOT)
+    check = HealthCheck(check_id="c", service_name="DB")
+    await client.call(methods.CATALOG_REGISTER, r.RegisterRequest(node="n1", address="10.0.0.1", check=check))
+    assert [each.check_id for each in (await waiting).health_checks] == ["c"]
+    await client.tokens.grant("t", "node:read")
+    assert (await client.call(methods.HEALTH_SERVICE_CHECKS, request, "t")).health_checks == []
+
+
+async def test_query_with_the_placeholder_of_a_token_is_refused(client: Client) -> None:
+    query = PreparedQuery(name="q", token="<hidden>", service=QueryService(service="web"))
+    with pytest.raises(InvalidRequest, match="placeholder"):
+        await client.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=query))
 
 
 async def test_summaries_count_only_visible_nodes(client: Client) -> None:

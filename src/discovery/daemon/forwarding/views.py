@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, is_refusal
 from discovery.acl.instances import may_hide_instances
+from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.config.options import Options
@@ -244,6 +245,9 @@ class Views:
         try:
             identity = await self._identities.resolve(request.token)
         except DiscoveryError:
+            return None
+        if request.connect and not identity.authorizer.allows(SERVICE, Access.READ, request.service_name):
+            # A server refuses this request, but its subscription would be empty.
             return None
         is_remote = self._is_remote(request)
         key = _Key(

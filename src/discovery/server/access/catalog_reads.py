@@ -35,7 +35,13 @@ def sees_service_node(call: Call, row: ServiceNode) -> bool:
 
 
 def sees_check(call: Call, check: HealthCheck) -> bool:
-    return call.allows(NODE, READ, check.node) and (not check.service_id or call.allows(SERVICE, READ, check.service_name))
+    return call.allows(NODE, READ, check.node) and (not check.service_name or call.allows(SERVICE, READ, check.service_name))
+
+
+def check_instances(call: Call) -> None:
+    """Refuse to list the health of the proxies or gateways of a hidden service. An empty list would look like an outage."""
+    if call.request.connect or call.request.ingress:
+        call.require(SERVICE, READ, call.request.service_name)
 
 
 async def filter_instances(call: Call, reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:

@@ -32,7 +32,7 @@ from discovery.model.records import (
     misuses_reserved_id,
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_rules import GATEWAYS, find_default_port, find_mesh_mistakes, validate_mesh_service
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
@@ -147,7 +147,9 @@ def install(server: ServerContext) -> None:
         "nodes",
         _check_service_nodes,
         long=_catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
-        rule=Rule(filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances),
+        rule=Rule(
+            check=catalog_reads.check_instances, filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances
+        ),
         selection=Selection(filter_instances, attrgetter("node.node")),
     )
     server.add_read(
@@ -202,7 +204,7 @@ def install(server: ServerContext) -> None:
 
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
-    command = _validate_register(request)
+    command = _validate_register(server.store, request)
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
@@ -278,7 +280,7 @@ async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.
             authors.set_token(identity.known_accessor, identity.description)
 
 
-def _validate_register(request: r.RegisterRequest) -> c.Register:
+def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Register:
     """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
     if not request.node:
         raise InvalidRequest("Must provide node")
@@ -286,10 +288,27 @@ def _validate_register(request: r.RegisterRequest) -> c.Register:
         raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
     validate_node_id(request.id)
     service = without_virtual_ips(validate_service(request.service)) if request.service is not None else None
+    # An agent has validated its services, and must be able to sync those that it has from an earlier release.
+    is_synced = is_registered_by_agent(request.node_meta)
+    if service is not None and not is_synced and (problem := find_new_mistake(store, request.node, service)):
+        raise InvalidRequest(problem)
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
     return c.Register(stored, current_time())
+
+
+def find_new_mistake(store: StateStore, node: str, service: NodeService) -> str:
+    """Return an error in the mesh settings of an instance, or an empty string. A stored error may be written again."""
+
+    def list_mistakes(each: NodeService) -> list[str]:
+        port = each.port or find_default_port(each.ports)
+        return [*validate_mesh_service(each.kind, port, each.proxy, each.connect, each.socket_path), *find_mesh_mistakes(each)]
+
+    mistakes = list_mistakes(service)
+    stored = store.catalog.find_service(node, service.id or service.service) if mistakes else None
+    known = set(list_mistakes(stored)) if stored is not None else set()
+    return next((mistake for mistake in mistakes if mistake not in known), "")
 
 
 def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
@@ -324,7 +343,7 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     for number, registration in enumerate(request.registrations):
         await pauses.pause_if_due()
         try:
-            registrations.append(_validate_register(registration).request)
+            registrations.append(_validate_register(server.store, registration).request)
         except RequestFailed as error:
             errors.append(TxnError(op_index=number, what=error.text))
     if errors:

@@ -355,6 +355,8 @@ def _validate_query(query: PreparedQuery) -> None:
             require_uuid(query.session, "session")
         except RequestFailed:
             raise InvalidRequest("invalid session: index error: UUID must be 36 characters") from None
+    if query.token == _HIDDEN:
+        raise InvalidRequest(f"Invalid prepared query: Token is the placeholder {_HIDDEN} from a read. Set the secret itself.")
     if not query.service.service:
         raise InvalidRequest("Invalid prepared query: Must provide a Service name to query")
     nearest = query.service.failover.nearest_n

@@ -11,7 +11,7 @@ import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
 from discovery.features.mesh.commands.connect_envoy import ENVOY
-from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, SECRETS
+from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, SECRETS
 from tests.cluster.agents import Agent, until
 from tests.transport.peers import find, needs
 
@@ -56,6 +56,17 @@ def test_pitfall_missing_read_access_to_upstreams_is_logged(mesh: Mesh) -> None:
         assert b"/svc/everywhere" in next(responses).resources[0].resource.value
         until(lambda: "db has no instance that the token of the proxy may read" in mesh.agent.log(), "the warning")
         assert "lacks permission 'service:read'" in mesh.agent.log()
+
+
+def test_hidden_target_of_a_redirect_has_no_instances(mesh: Mesh) -> None:
+    rules = 'service "caller" { policy = "write" } service "alias" { policy = "read" }'
+    mesh.api("PUT", "acl/policy", {"Name": "caller", "Rules": rules})
+    token = mesh.api("PUT", "acl/token", {"Policies": [{"Name": "caller"}]})["SecretID"]
+    mesh.write("service-resolver", "alias", Redirect={"Service": "hidden"})
+    proxy = {"DestinationServiceName": "caller", "Upstreams": [{"DestinationName": "alias", "LocalBindPort": 1}]}
+    mesh.api("PUT", "agent/service/register", {"ID": "p", "Name": "caller", "Kind": "connect-proxy", "Port": 2, "Proxy": proxy})
+    with subscribe(mesh.agent, "p", ENDPOINTS, token) as (_, responses):
+        assert any("hidden." in resource.name for resource in next(responses).resources)
 
 
 def test_deleted_token_ends_the_stream(mesh: Mesh) -> None:

@@ -35,7 +35,8 @@ from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, Resolve
 from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
-from discovery.model.errors import NoPathToDatacenter, RequestFailed
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.filters.syntax import FilterError
 from discovery.model.gateway_services import select_without_sidecar
 from discovery.model.identifiers import fold
@@ -206,7 +207,15 @@ async def _read_health(
     index: int, caller: Caller, service: str, datacenter: str, *, connect: bool
 ) -> tuple[int, list[CheckServiceNode]]:
     request = r.ServiceSpecificRequest(service_name=service, connect=connect, **caller.build_options(index, datacenter))
-    reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    try:
+        reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    except DiscoveryError as error:
+        if error.kind is not ErrorKind.PERMISSION_DENIED:
+            raise
+        # A hidden service has no instances. After an error, Envoy would keep its old ones, or wait for the first.
+        if index == 1:
+            await asyncio.sleep(_POLL_SECONDS)
+        return 1, []
     return reply.index, list(reply.nodes)
 
 

@@ -95,7 +95,8 @@ export function useInstances(name) {
   // The instances are also of use if their proxies cannot be read.
   const isReady = query.data && (proxies.data || proxies.error);
   const data = useMemo(() => isReady && toInstances(query.data, proxies.data), [query.data, proxies.data, !isReady]);
-  return { ...(proxies.error && !query.error ? proxies : query), data };
+  // The read of the proxies is refused if the token may not see the service, which then has no instances.
+  return { ...(proxies.error && !query.error && data?.length ? proxies : query), data };
 }
 
 export const readInstancesOf = async (name) =>
