@@ -158,7 +158,12 @@ async def test_no_snapshot_is_taken_during_installation(tmp_path: Path, monkeypa
         await behind.server.raft_node.snapshots.take()
         assert snapshot_files(behind) == before
         with pytest.raises(DiscoveryError, match="being installed"):
-            await behind.server.save_snapshot(MemorySink(), datacenter="", token="", stale=True)
+            await behind.server._archive.save_own_state(MemorySink())
+        # A server that is not current lets the leader write a stale backup.
+        direct, forwarded = MemorySink(), MemorySink()
+        await leader.server.save_snapshot(direct, datacenter="", token="", stale=False)
+        await behind.server.save_snapshot(forwarded, datacenter="", token="", stale=True)
+        assert forwarded.meta.index >= direct.meta.index
         assert await behind.get("more/1", allow_stale=True) == b"1"
         restart(*delayed[0])
         await cluster.wait_for_replication()
