@@ -17,7 +17,7 @@ import msgspec
 from .sequences import Step
 
 NO_RESPONSE: Final = 599
-"""Status of a read after which Consul has closed the connection, as it does for a filter on a field that a row lacks."""
+"""Status of a request at which Consul has closed the connection, as it does for a filter on a field that a row lacks."""
 _VARYING_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Index", "Hash", "ContentHash", "LastContact"})
 _VARYING_TEXTS: Final = re.compile(
     r"(?P<id>(?!5f1c0000|00000000)[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})|(?P<time>20\d\d-\d\d-\d\dT[\d:.]+(?:Z|[+-][\d:]+))"
@@ -96,6 +96,8 @@ def is_refusal(step: Step, result: Result) -> bool:
 
 def have_same_effect(step: Step, theirs: Result, ours: Result) -> bool:
     """Return whether a write has taken effect in both programs, or in neither."""
+    if theirs.status == NO_RESPONSE:
+        return False
     return len({is_refusal(step, result) or result.body is False for result in (theirs, ours)}) == 1
 
 

@@ -139,7 +139,11 @@ class Installation:
             text = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
             connection.close()
-            if isinstance(error, http.client.RemoteDisconnected) and self._is_consul and not step.is_write:
+            if isinstance(error, http.client.RemoteDisconnected) and self._is_consul:
+                if step.is_write:
+                    # Consul may have crashed, or still hold a lock.
+                    self.agents[step.agent].kill()
+                    self.agents[step.agent].start().ready()
                 return NO_RESPONSE, 0, ""
             error.add_note(f"{step} at {self.agents[step.agent].log_file}")
             raise
