@@ -13,6 +13,7 @@ from discovery.http.openapi.document import build_document
 from discovery.http.openapi.operation import READ
 from tests.http.conftest import ROUTES
 
+from .test_consul import IS_OLD
 from .test_rpc_methods import AUTH_METHOD, INTENTION, LOGIN, SECRET, Step, entry
 
 # --- Data ---
@@ -51,6 +52,11 @@ KINDS: Final[dict[str, dict[str, Any]]] = {
 }
 RULES: Final = """node "n1" { policy = "read" } node "n3" { policy = "read" } session "n1" { policy = "read" }
 service_prefix "w" { policy = "read" } service_prefix "i" { policy = "read" } key_prefix "a/b" { policy = "read" }"""
+LEGACY_DATA: Final = (
+    Step("", "PUT acl/create", body={"Name": "old", "Rules": 'key "a" { policy = "read" }'}, saves="legacy"),
+    # Consul gives such a token its accessor in the background.
+    Step("", "GET acl/token/self?token=<legacy>", r'"AccessorID":"\w', saves="legacy-accessor"),
+)
 DATA: Final = (
     *node(1, 0.1, zone="a", rack="1"),
     *node(2, 0.5, zone="a", rack="2"),
@@ -80,9 +86,7 @@ DATA: Final = (
     Step("", "PUT acl/token", body={"SecretID": SECRET, "Description": "t1", "Policies": [{"Name": "p"}]}, saves="token"),
     Step("", "PUT acl/token", body={"Description": "t2", "Roles": [{"Name": "r"}], "Local": True}),
     Step("", "PUT acl/token", body={"Description": "t3", "ServiceIdentities": [{"ServiceName": "db"}]}),
-    Step("", "PUT acl/create", body={"Name": "old", "Rules": 'key "a" { policy = "read" }'}, saves="legacy"),
-    # Consul gives such a token its accessor in the background.
-    Step("", "GET acl/token/self?token=<legacy>", r'"AccessorID":"\w', saves="legacy-accessor"),
+    *(LEGACY_DATA if IS_OLD else ()),
     *(Step("", "PUT acl/auth-method", body={**AUTH_METHOD, "Name": name}) for name in "mn"),
     Step("", "PUT acl/binding-rule", body={"AuthMethod": "m", "BindType": "role", "BindName": "r"}, saves="rule"),
     Step("", "PUT acl/binding-rule", body={"AuthMethod": "n", "BindType": "service", "BindName": "db"}),
@@ -97,6 +101,7 @@ NOT_COMPARED: Final = {
     r"internal/ui/(topology|service-health|node-health|changes|kv-search|locks|servers|permissions)": "only we have it",
     r"discovery/prometheus|acl/oidc/methods": "only we have it",
     r"snapshot": "each program has its own format",
+    **({} if IS_OLD else {r"acl/(info/|list|rules/translate)": "Consul has removed the ACLs from before 1.4"}),
 }
 """Reason by the pattern for the start of a path."""
 NO_ID: Final = "5f1c0000-0000-4000-8000-00000000dead"

@@ -8,11 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from discovery.features.migration.snapshot.releases import Release
+
 from ..cluster.agents import Agent, Cluster, fresh_address, running, until
 from ..cluster.watching import watch_one_change
-from ..transport.peers import find, needs
+from ..transport.peers import find, needs, read_consul_release
 
 CONSUL = find("consul")
+RELEASE = Release(*read_consul_release())
+IS_OLD = RELEASE < (1, 9)
+"""Whether the tests run Consul 1.8.7, as in CI. Otherwise they expect 1.16.4."""
 pytestmark = needs("consul")
 
 SETTINGS = "disable_update_check = true performance { raft_multiplier = 1 }"
@@ -167,4 +172,13 @@ def test_consul_client_denies_intentions_whose_conditions_it_lacks(tmp_path: Pat
         server.http("PUT", "/v1/config", entry)
         until(lambda: consul.http("POST", "/v1/agent/connect/authorize", request)["Authorized"], "the permission")
         server.http("PUT", "/v1/config", {**entry, "JWT": {"Providers": [{"Name": "p"}]}})
-        until(lambda: not consul.http("POST", "/v1/agent/connect/authorize", request)["Authorized"], "the denial", 10)
+        if IS_OLD:
+            until(lambda: not consul.http("POST", "/v1/agent/connect/authorize", request)["Authorized"], "the denial", 10)
+        else:
+            assert consul.http("GET", "/v1/config/service-intentions/db")["JWT"] == {"Providers": [{"Name": "p"}]}
+        server.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
+        permission = {"Action": "allow", "HTTP": {"Header": [{"Name": "a", "Contains": "b"}]}}
+        server.http("PUT", "/v1/config", {**entry, "Sources": [{"Name": "web", "Permissions": [permission]}]})
+        [matched] = consul.http("GET", "/v1/connect/intentions/match?by=destination&name=db")["db"]
+        assert matched["Action"] == "deny"
+        assert "Permissions" not in matched

@@ -11,9 +11,9 @@ from typing import IO
 import pytest
 
 from ..cluster.agents import HTTP_PORT, Agent, until
-from ..transport.peers import find, needs
+from ..transport.peers import needs
+from .test_consul import CONSUL, IS_OLD
 
-CONSUL = find("consul")
 TIMEOUT_SECONDS = 30.0
 WAIT_SCRIPT = "echo held; while [ ! -e end ]; do sleep 0.05; done"
 pytestmark = needs("consul")
@@ -102,7 +102,8 @@ def test_members_and_operator_commands_succeed(consul: CommandLine) -> None:
     assert re.search(rf"^n1 +{consul.agent.address}:8301 +alive +server ", consul("members"), re.MULTILINE)
     assert f"leader_addr = {consul.agent.address}:8300" in consul("info")
     peers = consul("operator", "raft", "list-peers").splitlines()
-    assert peers[1].split()[2:] == [f"{consul.agent.address}:8300", "leader", "true", "3"]
+    indexes = "" if IS_OLD else r" +[1-9]\d* +-"
+    assert re.fullmatch(rf"n1 +\S+ +{consul.agent.address}:8300 +leader +true +3{indexes}", peers[1])
     assert consul("operator", "autopilot", "set-config", "-max-trailing-logs=300") == "Configuration updated!\n"
     assert "MaxTrailingLogs = 300\n" in consul("operator", "autopilot", "get-config")
     place = {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-5}
@@ -117,8 +118,10 @@ def test_members_and_operator_commands_succeed(consul: CommandLine) -> None:
 def test_snapshot_restores_the_saved_state(consul: CommandLine) -> None:
     consul("kv", "put", "kept", "before")
     assert consul("snapshot", "save", "backup.snap").startswith("Saved and verified snapshot to index ")
-    inspected = consul("snapshot", "inspect", "backup.snap")
-    assert re.search(r"^Index +[1-9]", inspected, re.MULTILINE)
+    status, inspected = consul.run("snapshot", "inspect", "backup.snap")
+    # Later releases decode the state, which `docs/backups.md` warns about.
+    assert status == (0 if IS_OLD else 1)
+    assert re.search(r"^Index +[1-9]" if IS_OLD else "^Error extracting snapshot data", inspected, re.MULTILINE)
     consul("kv", "put", "kept", "after")
     assert consul("snapshot", "restore", "backup.snap") == "Restored snapshot\n"
     assert consul("kv", "get", "kept") == "before\n"

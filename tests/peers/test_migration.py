@@ -11,7 +11,7 @@ import pytest
 from ..cluster.agents import Agent, fresh_address, until
 from ..transport.peers import needs
 from .migration import Job, MigrationRun, running_jobs, start_runs, wait_for_output
-from .test_consul import ConsulAgent
+from .test_consul import IS_OLD, ConsulAgent
 
 pytestmark = needs("consul")
 
@@ -155,9 +155,9 @@ def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path,
         for run in runs:
             run.finish()
     assert sorted(runs[0].http("GET", "/v1/status/peers")) == sorted(f"{run.address}:8300" for run in runs)
-    # The mesh is off by default in Consul 1.8.7.
-    assert "connect { enabled = false }" in runs[0].log()
-    assert runs[0].status_of("GET", "/v1/connect/ca/roots")[0] == 500
+    # The mesh is off by default in Consul 1.8.7, and on in 1.16.
+    assert ("connect { enabled = false }" in runs[0].log()) == IS_OLD
+    assert runs[0].status_of("GET", "/v1/connect/ca/roots")[0] == (500 if IS_OLD else 200)
 
 
 def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:

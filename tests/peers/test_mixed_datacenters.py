@@ -1,4 +1,4 @@
-"""Intentions and configuration entries cross between a datacenter of Consul 1.8.7 and one of ours, in both directions."""
+"""Intentions and configuration entries cross between a datacenter of Consul and one of ours, in both directions."""
 
 import contextlib
 from collections.abc import Iterator
@@ -16,13 +16,16 @@ from tests.cluster.test_replication import ACL, create, run_datacenters, wait_fo
 from tests.transport.peers import needs
 
 from .migration import MigrationRun, start_runs
-from .test_consul import ConsulAgent
+from .test_consul import IS_OLD, ConsulAgent
 
 pytestmark = needs("consul")
 
 OWN_RULES: Final = 'acl = "write" operator = "write"'
 RULES: Final = OWN_RULES + ' service_prefix "" { policy = "read" intentions = "read" }'
 ALLOW_ALL_PATHS: Final = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
+_CONTAINS: Final = [{"Action": "allow", "HTTP": {"Header": [{"Name": "a", "Contains": "b"}]}}]
+UNKNOWN_TO_CONSUL: Final = ALLOW_ALL_PATHS if IS_OLD else _CONTAINS
+"""Permissions that the release of Consul cannot express."""
 HTTP: Final = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 
 
@@ -120,11 +123,13 @@ def test_conditions_that_consul_would_drop_are_refused(consul_first: tuple[Agent
     primary, secondary = consul_first
     names = {"SourceName": "web", "DestinationName": "vault", "Action": "allow"}
     entry = {"Kind": "service-intentions", "Name": "vault", "Sources": [{"Name": "web", "Permissions": ALLOW_ALL_PATHS}]}
+    # Consul 1.16 has permissions, and itself refuses them for a TCP service.
+    by_names, as_entry = ("Consul 1.8 has no", "invalid config entry kind") if IS_OLD else ('has protocol "tcp"',) * 2
     for method, path, body, error in (
         ("POST", "connect/intentions", {**names, "Permissions": ALLOW_ALL_PATHS}, "service-intentions entry"),
         ("POST", "connect/intentions", {**names, "SourcePeer": "other"}, "service-intentions entry"),
-        ("PUT", "connect/intentions/exact?source=web&destination=vault", {"Permissions": ALLOW_ALL_PATHS}, "Consul 1.8 has no"),
-        ("PUT", "config", entry, "invalid config entry kind"),
+        ("PUT", "connect/intentions/exact?source=web&destination=vault", {"Permissions": ALLOW_ALL_PATHS}, by_names),
+        ("PUT", "config", entry, as_entry),
     ):
         assert error in str(call(secondary, method, path, body)[1])
     assert list_actions(primary, "vault") == list_actions(secondary, "vault") == {}
@@ -172,25 +177,34 @@ def test_consul_secondary_denies_what_it_cannot_express(ours_first: tuple[Agent,
     write_sources(primary, "api", *plain)
     wait_for_actions(secondary, "api", **{"*": "allow", "web": "allow"})
     remote = {"Name": "other", "Peer": "far", "Action": "allow"}
-    write_sources(primary, "api", plain[0], {"Name": "web", "Permissions": ALLOW_ALL_PATHS}, remote)
-    wait_for_actions(secondary, "api", **{"*": "allow", "web": "deny"})
+    write_sources(primary, "api", plain[0], {"Name": "web", "Permissions": UNKNOWN_TO_CONSUL}, remote)
+    wait_for_actions(secondary, "api", **{"*": "allow", "web": "deny"}, **({} if IS_OLD else {"other": "allow"}))
     assert (is_allowed(secondary, "web", "api"), is_allowed(secondary, "shop", "api")) == (False, True)
     keys = {"Remote": {"URI": "https://example.com/keys"}}
     send(primary, "PUT", "config", {"Kind": "jwt-provider", "Name": "p", "JSONWebKeySet": keys})
     write_sources(primary, "api", *plain, JWT={"Providers": [{"Name": "p"}]})
-    wait_for_actions(secondary, "api", **{"*": "deny", "web": "deny"})
+    action = "deny" if IS_OLD else "allow"
+    wait_for_actions(secondary, "api", **{"*": action, "web": action})
+    if not IS_OLD:
+        assert send(secondary, "GET", "config/service-intentions/api")["JWT"] == {"Providers": [{"Name": "p"}]}
 
 
 @pytest.mark.long
-def test_consul_secondary_changes_sources_by_their_derived_ids(ours_first: tuple[Agent, Agent]) -> None:
+def test_consul_secondary_changes_sources_of_an_entry(ours_first: tuple[Agent, Agent]) -> None:
     primary, secondary = ours_first
-    write_sources(primary, "shop", {"Name": "a", "Action": "allow"}, {"Name": "b", "Permissions": ALLOW_ALL_PATHS})
+    write_sources(primary, "shop", {"Name": "a", "Action": "allow"}, {"Name": "b", "Permissions": UNKNOWN_TO_CONSUL})
     wait_for_actions(secondary, "shop", a="allow", b="deny")
-    rows = {row["SourceName"]: row for row in send(secondary, "GET", "connect/intentions") if row["DestinationName"] == "shop"}
-    paths = {name: f"connect/intentions/{row['ID']}" for name, row in rows.items()}
-    assert send(secondary, "GET", f"{paths['b']}?dc=dc1")["Action"] == "deny"
-    assert "needs the service-intentions entry" in call(secondary, "PUT", paths["b"], rows["b"])[1]
-    send(secondary, "PUT", paths["a"], {**rows["a"], "Action": "deny"})
+    if IS_OLD:
+        # This release has only calls by ID, so it gets derived ones.
+        listed = send(secondary, "GET", "connect/intentions")
+        rows = {row["SourceName"]: row for row in listed if row["DestinationName"] == "shop"}
+        paths = {name: f"connect/intentions/{row['ID']}" for name, row in rows.items()}
+        assert send(secondary, "GET", f"{paths['b']}?dc=dc1")["Action"] == "deny"
+        assert "needs the service-intentions entry" in call(secondary, "PUT", paths["b"], rows["b"])[1]
+        send(secondary, "PUT", paths["a"], {**rows["a"], "Action": "deny"})
+    else:
+        paths = {name: f"connect/intentions/exact?source={name}&destination=shop" for name in "ab"}
+        send(secondary, "PUT", paths["a"], {"Action": "deny"})
     send(secondary, "DELETE", paths["b"])
     for agent in ours_first:
         wait_for_actions(agent, "shop", a="deny")

@@ -1,4 +1,4 @@
-"""Messages of Consul 1.16.4, built by hand, because no test can run that release."""
+"""Messages of Consul 1.16.4, built by hand, because CI does not have that release."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,10 +1,11 @@
 """Prepared query templates that a real Consul refuses, compared with our responses."""
 
+import re
 from pathlib import Path
 
 from ..cluster.agents import Agent
 from ..transport.peers import needs
-from .test_consul import ConsulAgent, run_agent
+from .test_consul import IS_OLD, ConsulAgent, run_agent
 
 pytestmark = needs("consul")
 
@@ -24,6 +25,8 @@ def test_conflicting_and_malformed_templates_are_refused_as_by_consul(tmp_path: 
             assert create(ours, *template)[0] == create(consul, *template)[0] == 200
         for template in REFUSED:
             status, text = create(ours, *template)
-            # Consul 1.16 has this prefix, and 1.8 does not.
-            prefix = b"raft apply failed: "
-            assert (status, text.removeprefix(prefix)) == (400, create(consul, *template)[1].removeprefix(prefix))
+            expected = create(consul, *template)[1]
+            # Consul 1.16 has this prefix, and 1.8 does not. Its parser also words syntax errors differently.
+            varying = rb"^raft apply failed: " + (b"" if IS_OLD else rb"|(?<=parse error).*")
+            assert status == 400
+            assert re.sub(varying, b"", text) == re.sub(varying, b"", expected)

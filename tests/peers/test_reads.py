@@ -1,6 +1,6 @@
 """Each read, with each of its parameters, gives the same result in mixed clusters and in clusters of one program.
 
-Our server and a real Consul 1.8.7 server get the same data. The result of our server is the expected one: `tests/conformance`
+Our server and a real Consul server get the same data. The result of our server is the expected one: `tests/conformance`
 compares it with the recorded responses of Consul 1.16.4. `READS_SEED` selects other combinations of parameters.
 """
 
@@ -19,7 +19,7 @@ from tests.transport.peers import needs
 
 from . import test_newer_messages as newer
 from .reads import DATA, Read, Request, list_reads
-from .test_consul import ConsulAgent
+from .test_consul import IS_OLD, ConsulAgent
 from .test_rpc_methods import SETTINGS, create_pair, fill_in, run_pairs, run_step, wait_for
 
 SEED: Final = int(os.environ.get("READS_SEED", "0"))
@@ -43,11 +43,18 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"coordinate/node/N1": ((OUR_CLIENT,), "Consul's servers repeat the name of the request"),
 }
 """Requests for which Consul 1.8.7 may differ, by pattern: the mixed clusters that may have its result instead, and the reason."""
+NEWER_DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
+    r"connect/ca/roots.*[?&]pem": ((CONSUL_CLIENT,), "1.16.4 needs the value `true`"),
+    r"health/(service|connect)/(?=.*index=).*node-meta=": ((CONSUL_CLIENT,), "the streams of its clients find no node metadata"),
+    r"operator/usage": ((OUR_CLIENT,), "the cluster of Consul's server has one more client"),
+}
+"""Further ones for Consul 1.16.4."""
 NOT_SENT: Final = {
     r"query/.*near=none": "the order is random",
     r"(connect/intentions|query)/.*dead.*token=.*dead": "the servers of 1.8.7 look for the object before they check the token",
     r"operator/keyring.*dc=none": "Consul's servers list the keys of all datacenters, whichever one is named",
     r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers refuse two filters, but 1.8.7 sees only one",
+    **({} if IS_OLD else {r"internal/ui/(gateway-)?services": "our agents summarize services as 1.8.7 does"}),
 }
 """Reason by the pattern of a request."""
 NEED_NEWER_SERVERS: Final = r"operator/(usage|autopilot/state)"
@@ -64,6 +71,7 @@ TEXTS: Final = {
     # Names that have changed since 1.8.7.
     r"\.default\.default\.": ".default.",
     r"Master Token": "Initial Management Token",
+    r"Consul CA Primary Cert": "Consul CA Root Cert",
 }
 """Replacement by the pattern of a text that differs between two clusters with the same data."""
 VARYING_FIELDS: Final = frozenset({
@@ -186,10 +194,11 @@ def generate(reads: Sequence[Read], *, is_short: bool) -> list[Request]:
 
 
 def find_faults(request: Request, results: Mapping[str, Result]) -> Iterator[str]:
-    listed = [mixed for pattern, (mixed, _) in DIFFERENCES.items() if re.match(pattern, str(request))]
+    differences = [*DIFFERENCES.items(), *({} if IS_OLD else NEWER_DIFFERENCES).items()]
+    listed = [mixed for pattern, (mixed, _) in differences if re.match(pattern, str(request))]
     like_consul = {name for mixed in listed for name in (CONSUL, *mixed)}
     for name, result in results.items():
-        is_refused = name == OUR_CLIENT and result.status == 400 and re.match(NEED_NEWER_SERVERS, request.path)
+        is_refused = IS_OLD and name == OUR_CLIENT and result.status == 400 and re.match(NEED_NEWER_SERVERS, request.path)
         is_like_consul = name in like_consul and result.agrees_with(results[CONSUL])
         if not (result.agrees_with(results[OURS]) or is_like_consul or is_refused):
             yield describe_fault(request, name, result, results[OURS])

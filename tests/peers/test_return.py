@@ -10,8 +10,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from cryptography import x509
+from msgspec.structs import replace
 
 from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.migration.snapshot.conversion import Conversion
@@ -19,13 +21,13 @@ from discovery.features.migration.snapshot.export import Export
 from discovery.features.migration.takeover.polling import is_closed
 from tests.docs.pages import DOCS
 from tests.features.migration.snapshot.archives import PROTECTED
-from tests.features.migration.snapshot.states import OLD, Generator, build_own_archive, encode_state
+from tests.features.migration.snapshot.states import Generator, build_own_archive, encode_state
 from tests.schema import SCHEMA
 
 from ..cluster.agents import HTTP_PORT, Agent, until
 from ..transport.peers import needs
 from .migration import MigrationRun, start_runs
-from .test_consul import CONSUL, ConsulAgent, run_agent, statuses
+from .test_consul import CONSUL, RELEASE, ConsulAgent, run_agent, statuses
 from .test_migration import ACL, ENCRYPT, FAST_ELECTION, TOKEN
 
 pytestmark = needs("consul")
@@ -50,19 +52,22 @@ def test_consul_refuses_our_archive_and_restores_its_export(tmp_path: Path) -> N
         status, _, text = consul.status_of("PUT", "/v1/snapshot", archive)
         assert (status, b"unsupported snapshot version -1" in text) == (500, True), text
         assert (consul.get("key"), consul.put("other", b"")) == (b"real", True)
-        consul.http("PUT", "/v1/snapshot", b"".join(Export(SCHEMA, io.BytesIO(archive), OLD).pack()))
+        consul.http("PUT", "/v1/snapshot", b"".join(Export(SCHEMA, io.BytesIO(archive), RELEASE).pack()))
         assert (consul.get("key"), consul.get("other")) == (b"ours", None)
 
 
 def test_consul_keeps_every_field_that_is_written_for_it(tmp_path: Path) -> None:
-    state = Generator(OLD, 0).create_state()
-    exported = b"".join(Export(SCHEMA, build_own_archive(encode_state(state)), OLD).pack())
+    state = Generator(RELEASE, 0).create_state()
+    exported = b"".join(Export(SCHEMA, build_own_archive(encode_state(state)), RELEASE).pack())
     with run_agent(ConsulAgent(tmp_path, "real", "-dev", "-hcl=connect { enabled = false }")) as consul:
         until(lambda: consul.put("key", b""), "Consul to accept writes")
         consul.http("PUT", "/v1/snapshot", exported)
         saved = Conversion(io.BytesIO(consul.exchange("GET", "/v1/snapshot")[2]), holds_keys=True)
-    for name, rows in state.items():
-        assert [row for row in saved.sections[name] if getattr(row, "node", "") != "real"] == rows, name
+        locality = consul.http("GET", "/v1/catalog/node/node")["Node"].get("Locality")
+    # Consul 1.16 restores the locality of a node, but leaves it out of its own snapshots.
+    assert locality == msgspec.to_builtins(state["nodes"][0].locality)
+    state["nodes"] = [replace(node, locality=None) for node in state["nodes"]]
+    assert {name: [row for row in saved.sections[name] if getattr(row, "node", "") != "real"] for name in state} == state
 
 
 def test_templates_that_would_end_consul_are_losses(tmp_path: Path) -> None:
@@ -75,7 +80,7 @@ def test_templates_that_would_end_consul_are_losses(tmp_path: Path) -> None:
             ours.http(
                 "POST", "/v1/query", {"Name": f"q{number}", "Template": template, "Service": {"Service": "a", "Tags": [text]}}
             )
-        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), RELEASE)
     with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
         until(lambda: consul.put("key", b""), "Consul to accept writes")
         consul.http("PUT", "/v1/snapshot", b"".join(export.pack()))
@@ -94,7 +99,7 @@ def test_consul_gets_free_form_settings_without_null(tmp_path: Path) -> None:
         until(
             lambda: ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": config}) or True, "a root"
         )
-        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), RELEASE)
     with run_agent(ConsulAgent(tmp_path, "real", "-dev")) as consul:
         until(lambda: consul.put("key", b""), "Consul to accept writes")
         consul.http("PUT", "/v1/snapshot", b"".join(export.pack()))
@@ -110,7 +115,7 @@ def test_consul_accepts_the_exported_settings_of_logins_and_of_the_authority(tmp
         until(lambda: ours.http("GET", "/v1/connect/ca/roots")["Roots"], "a root")
         ours.http("PUT", "/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": login})
         ours.http("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": authority})
-        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), OLD)
+        export = Export(SCHEMA, io.BytesIO(ours.exchange("GET", "/v1/snapshot")[2]), RELEASE)
     saved = Conversion(io.BytesIO(b"".join(export.pack()))).sections
     with run_agent(ConsulAgent(tmp_path, "real", "-dev", *SECURE)) as consul:
         until(lambda: consul.http("GET", "/v1/acl/policies"), "Consul to use ACLs")
@@ -166,7 +171,7 @@ def read_data(client: Agent) -> dict[str, Any]:
         # The new leader registers this check again.
         instance["Checks"] = [check for check in instance["Checks"] if check["CheckID"] != "serfHealth"]
     for policy in data["acl/policies"]:
-        if policy["Name"] == "global-management":
+        if policy["Name"] in ("global-management", "builtin/global-read-only"):
             # Each program stores its own text.
             del policy["Hash"], policy["ModifyIndex"], policy["Description"]
     return {path: sorted(rows, key=lambda row: (row.get("CreateIndex", 0), str(row))) for path, rows in data.items()}
@@ -197,6 +202,7 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
     steps = read_steps()
 
     def run(line: str) -> None:
+        line = line.replace("-release=1.8.7", f"-release={'.'.join(map(str, RELEASE))}")
         program, *arguments = shlex.split(line.replace("join client-1", f"join {client.address}"))
         command, server = (ours.program, ours) if program == "discovery" else ([str(CONSUL)], last)
         variables = {**os.environ, "CONSUL_HTTP_ADDR": f"{server.address}:{HTTP_PORT}", "CONSUL_HTTP_TOKEN": TOKEN}
@@ -255,7 +261,8 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
 
         until(lambda: len(last.http("GET", "/v1/health/node/client-1")) == 3, "the new leader to register the client")
         until(lambda: client.http("GET", "/v1/status/leader") == f"{last.address}:8300", "the client to use Consul", 60)
-        assert until(lambda: read_data(client), "the data") == data
+        returned = until(lambda: read_data(client), "the data")
+        assert returned == data, str([(rows, data[path]) for path, rows in returned.items() if rows != data[path]])
         assert {path: index for path, index in read_indexes(client).items() if index < indexes[path]} == {}
         for name, secret in SECRETS.items():
             for key in SECRETS:

@@ -26,7 +26,7 @@ from tests.schema import METHODS
 from tests.transport.peers import needs
 from tests.transport.rpc.helpers import RawConnection, open_pool
 
-from .test_consul import ConsulAgent
+from .test_consul import IS_OLD, ConsulAgent
 
 ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
 SETTINGS: Final = f"""-hcl=primary_datacenter = "dc1" enable_central_service_config = true connect {{ enabled = true }}
@@ -45,8 +45,6 @@ OWN_NAMES: Final = re.compile(
     r"APIGateway|Origin|StartRecording|TokenUse|Topology|Usage|(Repeat|Set)?VirtualIPs?|WriteAccess)"
 )
 """Methods that no release of Consul has."""
-LATER_NAMES: Final = {"Operator.AutopilotState", "Operator.TransferLeader", "Operator.Usage"}
-"""Methods that Consul 1.8.7 lacks. `test_newer_messages.py` and `tests/server/test_consul_grpc.py` have their messages."""
 
 
 class Step(NamedTuple):
@@ -67,6 +65,7 @@ def entry(kind: str, name: str, **fields: Any) -> Step:
 NODE: Final = {"Node": "n1", "Address": "192.0.2.1"}
 CHECK: Final = {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "db", "Definition": {"Interval": "7s"}}
 INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "SourceType": "consul", "Action": "deny", "Meta": {"a": ""}}
+PERMISSION: Final = {"Action": "allow", "HTTP": {"PathPrefix": "/a"}}
 SIDECAR: Final = {"SidecarService": {"Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 9}]}}}
 AUTHORIZE: Final = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
 JWT_SETTINGS: Final = {"JWTValidationPubKeys": [PUBLIC_KEY], "JWTSupportedAlgs": ["ES256"], "BoundAudiences": ["a"]}
@@ -174,9 +173,6 @@ STEPS: Final = (
     Step("ACL.TokenDelete", "DELETE acl/token/<clone>", "true"),
     Step("ACL.PolicyResolve ACL.RoleResolve", f"GET agent/self?token={SECRET}", '"NodeName":"client"'),
     Step("ACL.Authorize", "POST internal/acl/authorize", '"Allow":true', [{"Resource": "operator", "Access": "read"}]),
-    Step("ACL.Apply", "PUT acl/create", "ID", {"Name": "old", "Type": "client"}, "legacy"),
-    Step("ACL.Get", "GET acl/info/<legacy>", '"Name":"old"'),
-    Step("ACL.List", "GET acl/list", "<legacy>"),
     Step("ACL.AuthMethodSet", "PUT acl/auth-method", "ES256", AUTH_METHOD),
     Step("ACL.AuthMethodRead", "GET acl/auth-method/m", '(?=.*"MaxTokenTTL":"5m0s").*BEGIN PUBLIC KEY'),
     Step("ACL.AuthMethodList", "GET acl/auth-methods", '"Name":"m"'),
@@ -191,6 +187,25 @@ STEPS: Final = (
     Step("Coordinate.ListNodes", "GET coordinate/nodes", r'"Vec":\[0.5,'),
     Step("Coordinate.Node", "GET coordinate/node/n1", r'"Vec":\[0.5,'),
 )
+OLD_STEPS: Final = (
+    Step("ACL.Apply", "PUT acl/create", "ID", {"Name": "old", "Type": "client"}, "legacy"),
+    Step("ACL.Get", "GET acl/info/<legacy>", '"Name":"old"'),
+    Step("ACL.List", "GET acl/list", "<legacy>"),
+)
+"""Steps for Consul 1.8.7, whose methods later releases have removed."""
+NEWER_STEPS: Final = (
+    Step("Operator.AutopilotState", "GET operator/autopilot/state", '"Name":"server"'),
+    Step("Operator.Usage", "GET operator/usage", '"BillableServiceInstances":2'),
+    Step("Operator.TransferLeader", "POST operator/raft/transfer-leader", "(?i)cannot find peer|voter", status=0),
+    Step("", "PUT config", "true", {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}),
+    Step("", "GET config/mesh/mesh", '"MeshDestinationsOnly":true'),
+    Step("", "DELETE config/mesh/mesh"),
+    Step("", "PUT connect/intentions/exact?source=a&destination=db", "true", {"Permissions": [PERMISSION]}),
+    Step("", "GET connect/intentions/exact?source=a&destination=db", '"PathPrefix":"/a"'),
+    Step("", "GET config/service-intentions/db", '"PathPrefix":"/a"'),
+    Step("", "DELETE connect/intentions/exact?source=a&destination=db", "true"),
+)
+"""Steps that Consul 1.8.7 lacks. `test_newer_messages.py` and `tests/server/test_consul_grpc.py` have their messages too."""
 LAST_STEPS: Final = (
     Step("ACL.RoleDelete", "DELETE acl/role/<role>", "true"),
     Step("ACL.PolicyDelete", "DELETE acl/policy/<policy>", "true"),
@@ -200,7 +215,9 @@ LAST_STEPS: Final = (
 OUR_CLIENT_STEPS: Final = (
     Step("", "GET acl/token/<token>?expanded", '"ExpandedPolicies":.*agent_prefix'),
     Step("", "GET acl/tokens?servicename=none", r"^\[\]$"),
-    Step("", "POST operator/raft/transfer-leader", "needs a newer release of Consul", status=500),
+    Step(
+        "", "POST operator/raft/transfer-leader", "needs a newer release of Consul" if IS_OLD else "cannot find peer", status=500
+    ),
     Step("", "GET config/mesh/mesh", "not found", status=404),
     Step("", "GET config/jwt-provider", r"^\[\]$"),
     Step("", "DELETE config/service-defaults/web?cas=1", "false"),
@@ -224,7 +241,8 @@ DIRECT_CALLS: Final[dict[str, tuple[dict[str, Any], str]]] = {
 
 def test_every_method_with_a_name_of_consul_has_a_case() -> None:
     translated = create_translations(METHODS, datacenter="dc1", access=AccessOptions(), node_name="n")
-    covered = {name for step in (*STEPS, *LAST_STEPS) for name in step.methods.split()} | DIRECT_CALLS.keys() | LATER_NAMES
+    steps = (*STEPS, *OLD_STEPS, *NEWER_STEPS, *LAST_STEPS)
+    covered = {name for step in steps for name in step.methods.split()} | DIRECT_CALLS.keys()
     assert {name for name in (*METHODS, *translated) if not OWN_NAMES.match(name)} == covered
 
 
@@ -306,7 +324,7 @@ def test_methods_work_between_the_programs(agents: tuple[Agent, Agent]) -> None:
     server, client = agents
     domain = client.http("GET", "/v1/connect/ca/roots")["TrustDomain"]
     ids = {"csr": json.dumps(create_intermediate_request(create_key("ec", 256), domain))[1:-1]}
-    for step in (*STEPS, *(OUR_CLIENT_STEPS if isinstance(server, ConsulAgent) else ())):
+    for step in (*STEPS, *(OLD_STEPS if IS_OLD else NEWER_STEPS), *(OUR_CLIENT_STEPS if isinstance(server, ConsulAgent) else ())):
         run_step(client, step, ids)
     asyncio.run(call_directly(server, ids))
     settings = client.http("GET", "/v1/operator/autopilot/configuration") | {"MinQuorum": 1}
