@@ -177,7 +177,8 @@ class Request(NamedTuple):
 
     def list_params(self) -> list[tuple[str, str]]:
         params = dict(self.params)
-        if "cached" in params or self.path.startswith("agent/"):
+        # Since release 1.10, a stream fills a cache for blocking reads of health too.
+        if "cached" in params or self.path.startswith("agent/" if IS_OLD else ("agent/", "health/service/", "health/connect/")):
             # Consul's cache fails if it is still empty at the end of the wait. So name an index below that of the result,
             # which is 1 for what has never existed, and in 1.8.7 also for another letter case.
             index = "0" if self.path.endswith(("none", NO_ID, "WEB", "N1")) else "1"

@@ -149,7 +149,10 @@ def run_checks(agent: Agent, definitions: list[dict[str, Any]]) -> list[dict[str
 
     with run_agent(agent):
         checks = [{"CheckID": str(n), "Name": "odd", "Interval": "8s", "Timeout": "30s"} | d for n, d in enumerate(definitions)]
-        agent.http("PUT", "/v1/agent/service/register", {"Name": "odd", "Checks": checks}, timeout=60)
+        # A service may have at most 256 checks.
+        for start in range(0, len(checks), 200):
+            service = {"Name": f"odd{start}", "Checks": checks[start : start + 200]}
+            agent.http("PUT", "/v1/agent/service/register", service, timeout=60)
         return until(read_results, f"the results of {agent.name}", 90)
 
 

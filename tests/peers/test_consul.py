@@ -120,7 +120,8 @@ def test_sidecar_of_a_replaced_consul_client_stays_critical(tmp_path: Path) -> N
             consul.http("PUT", "/v1/agent/service/register", service)
         # Consul 1.16.4 deletes these files at its next start.
         files = [file for file in consul.data_dir.glob("checks/*") if file.is_file() and "sidecar-proxy:" in file.read_text()]
-        assert len(files) == 2
+        # The kill may have left a temporary copy of one of them.
+        assert len([file for file in files if file.suffix != ".tmp"]) == 2
         for file in files:
             file.unlink()
         with run_agent(Agent(tmp_path, "real", f"-retry-join={server.address}", address=consul.address)) as ours:

@@ -1,4 +1,4 @@
-"""Replication with datacenters of Consul 1.9 to 1.16, which CI does not have: a stand-in sends recorded or hand-built messages."""
+"""Replication with datacenters of Consul 1.9 to 1.16, which CI lacks: a stand-in sends recorded or hand-built messages."""
 
 import io
 from collections.abc import Iterator

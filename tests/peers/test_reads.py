@@ -45,7 +45,7 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 """Requests for which Consul 1.8.7 may differ, by pattern: the mixed clusters that may have its result instead, and the reason."""
 NEWER_DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"connect/ca/roots.*[?&]pem": ((CONSUL_CLIENT,), "1.16.4 needs the value `true`"),
-    r"health/(service|connect)/(?=.*index=).*node-meta=": ((CONSUL_CLIENT,), "the streams of its clients find no node metadata"),
+    r"query/.*dead/execute.*cached": ((CONSUL_CLIENT,), "Consul's cache returns 500 for an unknown query"),
     r"operator/usage": ((OUR_CLIENT,), "the cluster of Consul's server has one more client"),
 }
 """Further ones for Consul 1.16.4."""
@@ -54,9 +54,13 @@ NOT_SENT: Final = {
     r"(connect/intentions|query)/.*dead.*token=.*dead": "the servers of 1.8.7 look for the object before they check the token",
     r"operator/keyring.*dc=none": "Consul's servers list the keys of all datacenters, whichever one is named",
     r"acl/tokens(?=.*servicename=).*(policy|role|authmethod)=": "our servers refuse two filters, but 1.8.7 sees only one",
-    **({} if IS_OLD else {r"internal/ui/(gateway-)?services": "our agents summarize services as 1.8.7 does"}),
 }
 """Reason by the pattern of a request."""
+NOT_SENT_TO_NEWER: Final = {
+    r"internal/ui/(gateway-)?services": "our agents summarize services as 1.8.7 does",
+    r"acl/token/(self.*token=)?[\w-]*dead": "Consul's client returns 404 for an unknown token of our servers, and we return 403",
+    r"operator/usage.*dc=none": "Consul's servers return no counts instead of an error",
+}
 NEED_NEWER_SERVERS: Final = r"operator/(usage|autopilot/state)"
 """Pattern of the requests that fail at our client of Consul 1.8.7."""
 
@@ -190,7 +194,8 @@ def targets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Targ
 def generate(reads: Sequence[Read], *, is_short: bool) -> list[Request]:
     rng, combinations = random.Random(SEED), 1 if is_short else 20
     requests = (request for read in reads for request in read.list_requests(rng, combinations=combinations, is_short=is_short))
-    return [request for request in requests if not re.match("|".join(NOT_SENT), str(request))]
+    not_sent = "|".join([*NOT_SENT, *(() if IS_OLD else NOT_SENT_TO_NEWER)])
+    return [request for request in requests if not re.match(not_sent, str(request))]
 
 
 def find_faults(request: Request, results: Mapping[str, Result]) -> Iterator[str]:

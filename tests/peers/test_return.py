@@ -170,6 +170,9 @@ def read_data(client: Agent) -> dict[str, Any]:
     for instance in data["health/service/after"]:
         # The new leader registers this check again.
         instance["Checks"] = [check for check in instance["Checks"] if check["CheckID"] != "serfHealth"]
+    for entry in data["config/service-defaults"]:
+        # Consul 1.16 computes this for its replication, and our servers do not store it.
+        entry.pop("Hash", None)
     for policy in data["acl/policies"]:
         if policy["Name"] in ("global-management", "builtin/global-read-only"):
             # Each program stores its own text.
@@ -261,8 +264,7 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
 
         until(lambda: len(last.http("GET", "/v1/health/node/client-1")) == 3, "the new leader to register the client")
         until(lambda: client.http("GET", "/v1/status/leader") == f"{last.address}:8300", "the client to use Consul", 60)
-        returned = until(lambda: read_data(client), "the data")
-        assert returned == data, str([(rows, data[path]) for path, rows in returned.items() if rows != data[path]])
+        assert until(lambda: read_data(client), "the data") == data
         assert {path: index for path, index in read_indexes(client).items() if index < indexes[path]} == {}
         for name, secret in SECRETS.items():
             for key in SECRETS:
