@@ -62,7 +62,7 @@ VALUES: Final[dict[str, Choice]] = {
     **_for_each("Service ServiceName DestinationName DestinationServiceName ServiceSpec.Name", SERVICES),
     **_for_each("ServiceSpec.ID NodeService.ID ServiceID DestinationServiceID AliasService", SERVICE_IDS),
     **_for_each("CheckID CheckSpec.ID ServiceCheckRef.ID IgnoreCheckIDs", CHECK_IDS),
-    **_for_each("SessionBody.Checks NodeChecks", words("c1 c1 c2 serfHealth")),
+    **_for_each("SessionBody.Checks NodeChecks", words("c1 c1 c2 | serfHealth")),
     **_for_each("Port LocalServicePort LocalBindPort ListenerPort LocalPathPort OutboundListenerPort", _PORTS),
     **_for_each("Tags ServiceTags", TAGS),
     **_for_each("Datacenter Datacenters", DATACENTERS),
@@ -239,6 +239,8 @@ _AFTER_1_8: Final = _set("""
 """)
 UNKNOWN_FIELDS: Final = {"1.16": _AFTER_1_16, "1.8": _AFTER_1_16 | _AFTER_1_8}
 """Our fields that a release of Consul lacks."""
+_NOT_IN_FILTERS: Final = _set("Locality ServiceLocality ServicePorts ServiceSocketPath Definition Config SidecarService")
+"""Fields that only our filters can select."""
 
 
 def _is_in(table: Container[str], record: type, field: str) -> bool:
@@ -314,6 +316,8 @@ class Bodies:
     def _list_selectors(self, record: type[msgspec.Struct], prefix: str) -> Iterator[tuple[str, type, str, Any]]:
         for name, annotation in list_fields(record, self._release).items():
             item = get_args(annotation)[0] if get_origin(annotation) is list else annotation
+            if name in _NOT_IN_FILTERS:
+                continue
             if not _is_record(item):
                 yield prefix + name, record, name, annotation
             elif prefix.count(".") < 1:

@@ -92,6 +92,9 @@ class Installation:
         self._sent.append(step)
         if step.request.startswith("DNS "):
             return self._look_up(step)
+        if step.agent == "remote" and step.request.startswith("GET acl/"):
+            status = self._request(Step(step.request, step.endpoint))[0]
+            until(lambda: self._request(step)[0] == status, f"dc2 to have a copy for {step.request}", START_SECONDS)
         if step.watch is not None:
             return self._send_beside_watch(step, step.watch)
         return self._exchange(step)[0]

@@ -4,6 +4,7 @@ A sequence has one topic, such as `sessions`. Each write is followed by reads th
 or a body stands for the ID that an earlier step has saved under that name, because each program chooses its own IDs.
 """
 
+import itertools
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -153,6 +154,12 @@ _ACL_READS: Final = (
     "acl/binding-rules authmethod",
     "acl/binding-rule/{rule}",
 )
+_LOST_IN_TRANSACTIONS: Final = {
+    "Node": "Locality",
+    "Service": "Kind Proxy Connect TaggedAddresses SocketPath Locality",
+    "Check": "Type OutputMaxSize UDP H2PING H2PingUseTLS AliasNode AliasService TTL DisableRedirects",
+}
+"""Fields that Consul drops in a transaction, while we store them. Each later read would differ."""
 _RESOURCES: Final = {
     "key": KEYS,
     "node": words("n1 n2 n server client"),
@@ -197,6 +204,10 @@ class _Sequence:
             yield Step("PUT acl/policy", "PUT acl/policy", {"Name": "p1", "Rules": self._create_rules()}, saves="policy1")
             yield Step("PUT acl/token", "PUT acl/token", {"Policies": [{"Name": "p1"}]}, saves="token1")
             self._created |= {"policy": ["<policy1>"], "token": ["<token1>"]}
+            if self._is_remote:
+                # These reads wait until the other datacenter has its copies.
+                for kind in ("policy", "token"):
+                    yield Step(f"GET acl/{kind}/<{kind}1>", f"GET acl/{kind}", agent="remote")
         first, writers, reads = self._describe_topic()
         yield from first
         for _ in range(self._rng.randint(6, 14)):
@@ -269,7 +280,8 @@ class _Sequence:
         agent = self._agent
         # A query is executed in `dc1`, and can fail over to the instances in `dc2`.
         if self._is_remote and (self._topic != "queries" or (endpoint.startswith("catalog") and rng.random() < 0.7)):
-            agent = rng.choice((agent, "remote"))
+            # Consul 1.16 creates a session in another datacenter only through a server.
+            agent = rng.choice(("server" if endpoint == "session/create" else agent, "remote"))
             if endpoint in ("catalog/register", "catalog/deregister"):
                 body = body | {"Datacenter": "dc2"}
             else:
@@ -346,6 +358,10 @@ class _Sequence:
         for operation in operations:
             if "Check" in operation.get("Check", {}):
                 operation["Check"]["Check"].setdefault("Node", NODES.draw(self._rng))
+            for kind, lost in _LOST_IN_TRANSACTIONS.items():
+                record = operation.get(kind, {}).get(kind, {})
+                for part, name in itertools.product((record, record.get("Definition", {})), lost.split()):
+                    part.pop(name, None)
         return self._step("PUT txn", operations)
 
     def _prepare_check(self, check: dict[str, Any]) -> dict[str, Any]:
@@ -395,14 +411,24 @@ class _Sequence:
     # --- Keys, sessions and queries ---
 
     def _prepare_sessions(self) -> list[Step]:
-        checks = [{"CheckID": name, "Name": "a", "Status": "passing"} for name in ("c1", "c2", "serfHealth")]
+        # Consul removes a node that has the check `serfHealth` but no agent, at some time within a minute.
+        checks = [{"CheckID": name, "Name": "a", "Status": "passing"} for name in ("c1", "c2", "c3")]
         node = {"Node": "n1", "Address": "127.0.7.1", "Checks": checks}
         create = self._step("PUT session/create", self._create_session(), saves="session", token=MANAGEMENT)
         return [self._step("PUT catalog/register", node, token=MANAGEMENT), create]
 
     def _create_session(self) -> dict[str, Any]:
         # A lock-delay would last beyond the sequence.
-        return self._bodies.create(SessionBody, LockDelay="0s", Node=words("n1 | n2").draw(self._rng))
+        body = self._bodies.create(SessionBody, LockDelay="0s", Node=words("n1 | n2").draw(self._rng))
+        if not body.keys() & {"Checks", "NodeChecks", "ServiceChecks"}:
+            # Only the node of an agent has the default check.
+            return body | {"Node": "remote" if self._is_remote and self._topic != "queries" else "server"}
+        if self._rng.random() < 0.9:
+            body.setdefault("NodeChecks", ["c2"])
+        # In these cases Consul drops the checks of one field, and we keep them (docs/divergences.md).
+        if "NodeChecks" in body and (not body["NodeChecks"] or body.get("Checks") in ([], ["serfHealth"])):
+            body.pop("Checks", None)
+        return body
 
     def _write_session(self) -> Step:
         return self._choose(
