@@ -84,7 +84,9 @@ class FieldRules(msgspec.Struct, frozen=True):
 
 
 _NO_RULES: Final = FieldRules()
-_UNSIGNED_FIELDS: Final = ("flags", "index", "create_index", "modify_index", "lock_index", "max_trailing_logs", "min_quorum")
+_UNSIGNED_FIELDS: Final = (
+    "flags", "index", "create_index", "modify_index", "lock_index", "max_trailing_logs", "min_quorum", "output_max_size",
+)  # fmt: skip
 """Fields that cannot be negative, in all record types."""
 PROXY_RULES: Final[Mapping[type, FieldRules]] = {
     Connect: FieldRules(snake_case=("sidecar_service",), ignored=("proxy",)),
