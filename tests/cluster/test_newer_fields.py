@@ -92,8 +92,8 @@ def test_filter_skips_nodes_without_locality(agent: Agent) -> None:
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"Ports": PORTS, "Port": 1}, "more than one of"),
-        ({"SocketPath": "/s", "Port": 1}, "more than one of"),
+        ({"Ports": PORTS, "Port": 1}, "with Ports cannot have"),
+        ({"Ports": PORTS, "SocketPath": "/s"}, "with Ports cannot have"),
         ({"Ports": PORTS[1:]}, "must be marked as Default"),
         ({"Ports": [HTTP_PORT, HTTP_PORT]}, "has to be unique"),
         ({"Ports": [HTTP_PORT | {"Port": 65536}]}, "but is 65536"),

@@ -66,10 +66,10 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
         raise InvalidRequest(f"Invalid panic_threshold {spec.panic_threshold:g}: expected a share from 0 to 1, such as 0.3")
     for problem in validate_metadata(_build_meta(spec)):
         raise InvalidRequest(f"Invalid Service Meta: {problem}")
-    if sum(map(bool, (spec.port, spec.ports, spec.socket_path))) > 1:
-        raise InvalidRequest("A service cannot have more than one of Port, Ports and SocketPath. Remove the others.")
-    if source == FILE and spec.socket_path and spec.address:
-        raise InvalidRequest("A service cannot have both socket_path and address. Remove one of them.")
+    if spec.ports and (spec.port or spec.socket_path):
+        raise InvalidRequest("A service with Ports cannot have a Port or a SocketPath. Remove one of them.")
+    if source == FILE and spec.socket_path and (spec.address or spec.port):
+        raise InvalidRequest("A service cannot have both socket_path and address or port. Remove one of them.")
     problems = [
         *validate_ports(spec.ports),
         *validate_mesh_service(spec.kind, find_port(spec), spec.proxy or Proxy(), spec.connect or Connect(), spec.socket_path),

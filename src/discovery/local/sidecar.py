@@ -43,9 +43,10 @@ def create_sidecar(
         raise InvalidRequest(format_errors(["A SidecarService cannot have a nested SidecarService"]))
     service_id = parent.id or parent.name
     port = find_port(spec) or _find_free_port(settings, {*used_ports} - {current_port} | {find_port(parent)}, current_port)
-    address = spec.address or ("" if spec.socket_path else parent.address)
+    has_only_socket = bool(spec.socket_path) and not spec.port
+    address = spec.address or ("" if has_only_socket else parent.address)
     proxy = _fill_proxy(parent, spec.proxy or Proxy())
-    default_checks = _list_default_checks(service_id, address or proxy.local_service_address, port, spec.socket_path)
+    default_checks = _list_default_checks(service_id, address or proxy.local_service_address, 0 if has_only_socket else port)
     return msgspec.structs.replace(
         spec,
         id=sidecar_id(service_id),
@@ -79,10 +80,10 @@ def _fill_proxy(parent: ServiceSpec, proxy: Proxy) -> Proxy:
     )
 
 
-def _list_default_checks(service_id: str, host: str, port: int, socket_path: str) -> list[CheckSpec]:
+def _list_default_checks(service_id: str, host: str, port: int) -> list[CheckSpec]:
     """Return the checks of a sidecar whose definition has none. `service_id` is that of its parent."""
     alias = CheckSpec(name=f"Connect Sidecar Aliasing {service_id}", alias_service=service_id)
-    if socket_path:
+    if not port:
         return [alias]
     address = join_host_port(host or "127.0.0.1", port)
     return [CheckSpec(name=LISTENING_CHECK_NAME, tcp=address, interval=Duration.from_seconds(10)), alias]
@@ -91,7 +92,7 @@ def _list_default_checks(service_id: str, host: str, port: int, socket_path: str
 def list_omitted_checks(sidecar: NodeService, token: str) -> list[CheckSpec]:
     """Return the default checks that Consul gives to a stored sidecar, with their IDs."""
     host = sidecar.address or sidecar.proxy.local_service_address
-    checks = _list_default_checks(sidecar.id.removesuffix(sidecar_id("")), host, sidecar.port, sidecar.socket_path)
+    checks = _list_default_checks(sidecar.id.removesuffix(sidecar_id("")), host, sidecar.port)
     return list_service_checks(ServiceSpec(id=sidecar.id, name=sidecar.service, token=token, checks=checks))
 
 
