@@ -23,7 +23,8 @@ from discovery.model.requests import DeregisterRequest, RegisterRequest
 from tests.peers.test_rpc_methods import JWT_SETTINGS
 
 from . import bodies
-from .bodies import CHECK_IDS, GATEWAYS, KEYS, NODES, SERVICE_IDS, SERVICES, SERVICES_OR_ALL, SESSIONS, Bodies, Choice, words
+from .bodies import CHECK_IDS, GATEWAYS, KEYS, NODES, SERVICES, SERVICES_OR_ALL, SESSIONS, Bodies, Choice, words
+from .registrations import DIALING_TYPES, Registrations, list_checks, list_services
 
 MANAGEMENT: Final = "<management>"
 """Token of a step that has all rights."""
@@ -196,6 +197,7 @@ class _Sequence:
         # Entries and rights reach the other datacenter with a delay, and the registrations of an agent do not go there.
         self._is_remote = topic in ("keys", "sessions", "catalog", "queries") and rng.random() < 0.25
         self._has_narrow_token = topic == "acl" or rng.random() < 0.4
+        self._registrations = Registrations(has_node_checks=topic == "agent" and rng.random() < 0.4)
         self._created: defaultdict[str, list[str]] = defaultdict(list)
         """Names that earlier steps have tried to create, by the part of a path that takes them."""
 
@@ -261,7 +263,8 @@ class _Sequence:
             case _:
                 method = self._step("PUT acl/auth-method", self._create_method("m1"), token=MANAGEMENT)
                 writers = [self._write_acl] * 4 + [self._write_key, self._register]
-                return [method], writers, (*_ACL_READS, "kv/ !recurse", "catalog/services", "catalog/nodes")
+                role = self._step("PUT acl/role", self._bodies.create(acl.AclRole, Name="p1"), saves="role", token=MANAGEMENT)
+                return [method, role], writers, (*_ACL_READS, "kv/ !recurse", "catalog/services", "catalog/nodes")
 
     # --- Requests ---
 
@@ -366,34 +369,53 @@ class _Sequence:
 
     def _prepare_check(self, check: dict[str, Any]) -> dict[str, Any]:
         """Give a check that dials its target an interval. It starts as critical, which is also the result of its first run."""
-        if check.keys() & {"HTTP", "TCP", "GRPC", "UDP", "H2PING"}:
+        if check.keys() & DIALING_TYPES:
             check.pop("Status", None)
             check.setdefault("Interval", "1h")
         elif self._rng.random() < 0.9:
             check.pop("Interval", None)
         return check
 
-    def _register_at_agent(self) -> Step:
+    def _create_definition(self) -> dict[str, Any]:
         service = self._create_service(ServiceSpec, "Name")
         definitions = [service]
         if "SidecarService" in service.get("Connect", {}) and self._rng.random() < 0.6:
             definitions.append(self._bodies.create(ServiceSpec, Kind=None, ID=None, Name=None, Connect=None))
             service["Connect"]["SidecarService"] = definitions[1]
         for definition in definitions:
+            # Consul's agent replaces these by the extensions of the configuration entries.
+            definition.get("Proxy", {}).pop("EnvoyExtensions", None)
             for check in [definition.get("Check", {}), *definition.get("Checks", ())]:
                 self._prepare_check(check).pop("ID", None)
-        service_id = service.get("ID") or service.get("Name", "web")
-        self._created["id"] += [service_id, f"{service_id}-sidecar-proxy"][: 1 + ("Connect" in service)]
-        if "Check" in service:
-            self._created["check"].append(service["Check"].get("CheckID", f"service:{service_id}"))
-        return self._step("PUT agent/service/register replace-existing-checks", service)
+        return service
+
+    def _register_at_agent(self) -> Step:
+        service, replaces_checks = self._create_definition(), self._rng.random() < 0.2
+        if not self._registrations.admit_service(service, replaces_checks=replaces_checks):
+            return self._register_at_agent()
+        for service_id, definition in list_services(service).items():
+            self._created["id"].append(service_id)
+            self._created["check"] += [key for key, check in list_checks(service_id, definition).items() if "TTL" in check]
+        return self._step_with_checks("PUT agent/service/register" + " !replace-existing-checks" * replaces_checks, service)
 
     def _register_check(self) -> Step:
         check = self._prepare_check(self._bodies.create(CheckSpec, ID=CHECK_IDS.draw(self._rng), CheckID=None))
-        if self._rng.random() < 0.5:
-            check["ServiceID"] = self._rng.choice(self._created["id"] or SERVICE_IDS.usual)
+        if self._rng.random() < 0.5 or not self._registrations.has_node_checks:
+            check["ServiceID"] = self._rng.choice(self._created["id"])
+        if not self._registrations.admit_check(check.get("ServiceID", ""), check["ID"], check):
+            return self._write_at_agent()
         self._created["check"].append(check["ID"])
-        return self._step("PUT agent/check/register", check)
+        return self._step_with_checks("PUT agent/check/register", check)
+
+    def _step_with_checks(self, template: str, body: dict[str, Any]) -> Step:
+        # Here an alias check sees only what its token may read.
+        return self._step(template, body, token=MANAGEMENT if "AliasService" in str(body) else None)
+
+    def _switch_maintenance(self) -> Step:
+        service_id = self._rng.choice(self._created["id"])
+        self._registrations.begin_maintenance(service_id)
+        step = self._step(f"PUT agent/service/maintenance/{service_id} !enable reason")
+        return replace(step, endpoint="PUT agent/service/maintenance")
 
     def _write_at_agent(self) -> Step:
         rng, step = self._rng, self._step
@@ -404,8 +426,8 @@ class _Sequence:
             (1, lambda: step("PUT agent/check/deregister/{check}")),
             (2, lambda: step(f"PUT agent/check/{rng.choice(('pass', 'warn', 'fail'))}/{{check}} note")),
             (1, lambda: step("PUT agent/check/update/{check}", {"Status": bodies.STATES.draw(rng), "Output": "b"})),
-            (1, lambda: step("PUT agent/service/maintenance/{id} !enable reason")),
-            (1, lambda: step("PUT agent/maintenance !enable reason")),
+            (1, self._switch_maintenance),
+            (2 * self._registrations.has_node_checks, lambda: step("PUT agent/maintenance !enable reason")),
         )
 
     # --- Keys, sessions and queries ---

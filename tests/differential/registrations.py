@@ -1,0 +1,84 @@
+"""Registrations at an agent that the sequences leave out.
+
+After each of them, the programs intentionally have different states, so that most later reads would differ. Most are in
+`docs/divergences.md`, "Checks and agents". A write can be refused, so all that a sequence has sent counts as still registered.
+"""
+
+from collections import defaultdict
+from typing import Any, Final
+
+Body = dict[str, Any]
+DIALING_TYPES: Final = ("HTTP", "TCP", "GRPC", "UDP", "H2PING")
+_TYPES: Final = ("TTL", *DIALING_TYPES, "AliasService")
+
+
+def list_checks(service_id: str, definition: Body) -> dict[str, Body]:
+    """Return the checks of a service by their IDs."""
+    checks = [*filter(None, [definition.get("Check")]), *definition.get("Checks", ())]
+    return {
+        check.get("CheckID", f"service:{service_id}" + f":{number}" * (len(checks) > 1)): check
+        for number, check in enumerate(checks, start=1)
+    }
+
+
+def list_services(service: Body) -> dict[str, Body]:
+    """Return a service and its sidecar by their IDs. The sidecar has the defaults for its name, tags and checks."""
+    service_id = service.get("ID") or service.get("Name", "web")
+    if (given := service.get("Connect", {}).get("SidecarService")) is None:
+        return {service_id: service}
+    sidecar = given | {"Name": f"{service.get('Name')}-sidecar-proxy", "Tags": given.get("Tags") or service.get("Tags")}
+    if not list_checks("", sidecar):
+        sidecar["Checks"] = [{"TCP": ""}, {"AliasService": service_id}]
+    return {service_id: service, f"{service_id}-sidecar-proxy": sidecar}
+
+
+class Registrations:
+    """What one sequence has sent to an agent. An `admit` method returns whether a write may be sent, and remembers it."""
+
+    def __init__(self, *, has_node_checks: bool) -> None:
+        # Consul's alias checks notice the change of a node check only after a minute, so a sequence has only one of the two.
+        self.has_node_checks = has_node_checks
+        self._labels: defaultdict[str, set[str]] = defaultdict(set)
+        self._targets: dict[str, tuple[Any, ...]] = {}
+        self._in_maintenance: set[str] = set()
+
+    def admit_service(self, service: Body, *, replaces_checks: bool) -> bool:
+        services = list_services(service)
+        labels = {key: f"{each.get('Name')} {each.get('Tags') or []}" for key, each in services.items()}
+        # In Consul, a check that stays shows the old name and tags of its service until the next full sync.
+        if not replaces_checks and any(self._labels[key] - {label} for key, label in labels.items()):
+            return False
+        if replaces_checks and services.keys() & self._in_maintenance:
+            return False
+        if len(services) > 1 and not _has_plain_sidecar(service):
+            return False
+        checks = [(key, *check) for key, each in services.items() for check in list_checks(key, each).items()]
+        if not all(self.admit_check(*check) for check in checks):
+            return False
+        for key, label in labels.items():
+            self._labels[key].add(label)
+        return True
+
+    def admit_check(self, service_id: str, check_id: str, check: Body) -> bool:
+        alias = check.get("AliasService", "")
+        if "AliasNode" in check or (bool(alias) if self.has_node_checks else not service_id):
+            return False
+        # Aliases that form a cycle keep the status that one of them had first.
+        if alias and alias >= service_id:
+            return False
+        # A check starts anew here if it gets another service or target. Consul runs all types that it has ever had.
+        target = (service_id, alias, *(name for name in _TYPES if name in check))
+        return self._targets.setdefault(check_id, target) == target
+
+    def begin_maintenance(self, service_id: str) -> None:
+        self._in_maintenance.add(service_id)
+
+
+def _has_plain_sidecar(service: Body) -> bool:
+    sidecar = service["Connect"]["SidecarService"]
+    if "SocketPath" in sidecar and not sidecar.get("Port"):
+        return False
+    if "SocketPath" in service and "LocalServicePort" in sidecar.get("Proxy", {}):
+        return False
+    # Consul finds an address of the wrong family only after it has registered the service of the sidecar.
+    return "lan_ipv4" not in sidecar.get("TaggedAddresses", {})
