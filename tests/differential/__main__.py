@@ -8,6 +8,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from tests.transport.peers import read_consul_release
+
 from .installation import read_release, run_installation
 from .search import Recording, Search
 from .sequences import TOPICS
@@ -51,6 +53,8 @@ def _explore(search: Search, arguments: argparse.Namespace) -> int:
 def main() -> int:
     arguments = _parse_arguments()
     os.environ["CONSUL_PROGRAM"] = arguments.consul
+    # Imported test modules have already asked for the release of the default program.
+    read_consul_release.cache_clear()
     with (
         tempfile.TemporaryDirectory() as folder,
         run_installation(Path(folder, "consul"), arguments.consul) as consul,
