@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.local.definitions import create_node_service
 from discovery.local.persist import RegistrationStore, SavedService
@@ -19,7 +20,7 @@ from tests.server.rig import start_cluster
 
 
 def define_proxy(destination: str = "web", **fields: Any) -> ServiceSpec:
-    upstream = Upstream(**{"destination_name": "db", "local_bind_port": 1} | fields)
+    upstream = replace(Upstream(destination_name="db", local_bind_port=1), **fields)
     proxy = Proxy(destination_service_name=destination, upstreams=[upstream])
     return ServiceSpec(name="s", kind="connect-proxy", port=1, proxy=proxy)
 

@@ -72,8 +72,9 @@ def test_snapshots_pass_through_consul_servers_that_forward_them(tmp_path: Path)
     with running(cluster):
         leader, (follower, _) = cluster.leader(), cluster.followers()
         # Agents choose their server at random, so the test calls each one as a client agent does.
-        files = {name: str(tmp_path / f"dc1-client-consul-0{end}.pem") for name, end in (("cert_file", ""), ("key_file", "-key"))}
-        options = TlsOptions(ca_file=str(tmp_path / "consul-agent-ca.pem"), verify_outgoing=True, **files)
+        certificate, key = (str(tmp_path / f"dc1-client-consul-0{end}.pem") for end in ("", "-key"))
+        authority = str(tmp_path / "consul-agent-ca.pem")
+        options = TlsOptions(ca_file=authority, cert_file=certificate, key_file=key, verify_outgoing=True)
         dialer = Dialer(Tls(options))
 
         def save(server: Agent) -> bytes:

@@ -8,7 +8,7 @@ from discovery.model import methods
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.methods import Method
-from discovery.model.requests import Empty, KVSRequest
+from discovery.model.requests import DCSpecificRequest, KVSRequest
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.forwarder import convert_error
@@ -47,7 +47,7 @@ async def fail_in_call(error: DiscoveryError) -> RpcError:
 
     async with start_rpc_server(execute) as address, open_pool() as pool:
         with pytest.raises(RpcError) as caught:
-            await pool.call(address, methods.STATUS_LEADER, Empty())
+            await pool.call(address, methods.STATUS_LEADER, DCSpecificRequest())
     return caught.value
 
 

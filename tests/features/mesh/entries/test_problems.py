@@ -89,6 +89,7 @@ async def delete_all(node: Node) -> None:
 
 async def read_protocol(node: Node, service: str) -> str:
     reply = await node.call(schema.DISCOVERY_CHAIN_GET, schema.DiscoveryChainRequest(name=service, datacenter="dc1"))
+    assert reply.chain is not None
     return str(reply.chain.protocol)
 
 
