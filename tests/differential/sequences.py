@@ -5,6 +5,7 @@ or a body stands for the ID that an earlier step has saved under that name, beca
 """
 
 import itertools
+import json
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -248,15 +249,14 @@ class _Sequence:
                 reads = (*(f"config/{kind}" for kind in _ROUTING_KINDS), *["discovery-chain/{service} compile-dc"] * 7)
                 return self._prepare_protocol() + self._prepare_subsets(), [lambda: self._write_entry(_ROUTING_KINDS)], reads
             case "gateways":
-                instances = [self._register_plain("gate", Kind=self._rng.choice(_GATEWAY_KINDS)), self._register_plain("web")]
-                writers = [lambda: self._write_entry((*_GATEWAY_KINDS * 2, "service-defaults"))] * 5 + catalog
-                return self._prepare_protocol() + instances, writers, (*_GATEWAY_READS, *(f"config/{k}" for k in _GATEWAY_KINDS))
+                return *self._describe_gateways(), (*_GATEWAY_READS, *(f"config/{kind}" for kind in _GATEWAY_KINDS))
             case "intentions":
-                if self._is_old:
-                    return [], [self._write_intention], _INTENTION_READS
+                reads = _INTENTION_READS + (() if self._is_old else _NEWER_INTENTION_READS)
+                # After a write by name, Consul drops the IDs of a destination's intentions, and we keep them.
+                if self._is_old or self._rng.random() < 0.3:
+                    return [], [self._write_intention_by_id], reads
                 kinds = (*["service-intentions"] * 4, "service-defaults", "jwt-provider")
-                writers = [self._write_intention, lambda: self._write_entry(kinds)]
-                return self._prepare_protocol(), writers, _INTENTION_READS + _NEWER_INTENTION_READS
+                return self._prepare_protocol(), [self._write_intention_by_name, lambda: self._write_entry(kinds)], reads
             case "entries":
                 kinds = _ROUTING_KINDS + _GATEWAY_KINDS if self._is_old else _NEWER_KINDS
                 return self._prepare_protocol(), [lambda: self._write_entry(kinds)], tuple(f"config/{kind}" for kind in kinds)
@@ -501,10 +501,10 @@ class _Sequence:
         names = [name for name in ("web", "db") if self._rng.random() < 0.7]
         return [Step("PUT config", "PUT config/service-resolver", resolver | {"Name": name}) for name in names]
 
-    def _write_entry(self, kinds: tuple[str, ...]) -> Step:
+    def _write_entry(self, kinds: tuple[str, ...], name: str = "") -> Step:
         rng = self._rng
         kind = rng.choice(kinds)
-        name = _ENTRY_NAMES.get(kind, Choice(SERVICES.usual, ("*",))).draw(rng)
+        name = name or _ENTRY_NAMES.get(kind, Choice(SERVICES.usual, ("*",))).draw(rng)
         if rng.random() < 0.15:
             delete = self._step(f"DELETE config/{kind}/{name}" + ("" if self._is_old else " cas"))
             return replace(delete, endpoint=f"DELETE config/{kind}")
@@ -520,18 +520,61 @@ class _Sequence:
             override.setdefault("Name", SERVICES.draw(rng))
         return replace(self._step("PUT config" + (" !cas" if rng.random() < 0.05 else ""), entry), endpoint=f"PUT config/{kind}")
 
-    def _write_intention(self) -> Step:
-        rng, step = self._rng, self._step
-        fields = {"Action": bodies.VALUES["Action"].draw(rng)}
-        fields |= rng.choice(({}, {}, {"Description": "a"}, {"Meta": {"k": "a"}}, {"SourceType": "consul"}))
-        named = fields | {"SourceName": SERVICES_OR_ALL.draw(rng), "DestinationName": SERVICES_OR_ALL.draw(rng)}
-        by_names, has_ids = not self._is_old, bool(self._created["intention"])
+    def _describe_gateways(self) -> tuple[list[Step], list[Writer]]:
+        """Return the first steps and the writers of a sequence on gateways. They avoid two cases of docs/divergences.md.
+
+        Each gateway keeps one kind, because Consul treats any instance with the name of the entry as the gateway. The catalog
+        does not change under a wildcard, because the services that Consul links to it depend on the order of the writes.
+        """
+        rng, register = self._rng, self._register_plain
+        kinds = {name: rng.choice(_GATEWAY_KINDS) for name in ("gate", "gate2")}
+        has_wildcards = rng.random() < 0.4
+
+        def register_gateway(name: str) -> Step:
+            return register(name, Kind=kinds[name])
+
+        def register_sidecar(name: str) -> Step:
+            return register(f"{name}-sidecar-proxy", Kind="connect-proxy", Proxy={"DestinationServiceName": name})
+
+        def write_gateway() -> Step:
+            name = GATEWAYS.draw(rng)
+            step = self._write_entry((kinds[name],), name)
+            return write_gateway() if '"Name": "*"' in json.dumps(step.body) and not has_wildcards else step
+
+        def write_defaults() -> Step:
+            step = self._write_entry(("service-defaults",))
+            return write_defaults() if has_wildcards and "Destination" in (step.body or ()) else step
+
+        first = [*self._prepare_protocol(), *map(register_gateway, kinds), register("web")]
+        writers: list[Writer] = [write_gateway] * 5 + [write_defaults]
+        if has_wildcards:
+            sidecars = [] if "terminating-gateway" in kinds.values() else [register_sidecar("web")]
+            return [*first, register("db", Connect={"Native": True}), *sidecars], writers
+        return first, [
+            *writers,
+            lambda: register(SERVICES.draw(rng), Connect={"Native": rng.random() < 0.4}),
+            lambda: register_sidecar(SERVICES.draw(rng)),
+            lambda: register_gateway(GATEWAYS.draw(rng)),
+            self._deregister,
+        ]
+
+    def _create_intention(self) -> dict[str, Any]:
+        optional = self._rng.choice(({}, {}, {"Description": "a"}, {"Meta": {"k": "a"}}, {"SourceType": "consul"}))
+        return {"Action": bodies.VALUES["Action"].draw(self._rng), **optional}
+
+    def _write_intention_by_id(self) -> Step:
+        rng, step, has_ids = self._rng, self._step, bool(self._created["intention"])
+        body = self._create_intention() | {"SourceName": SERVICES_OR_ALL.draw(rng), "DestinationName": SERVICES_OR_ALL.draw(rng)}
         return self._choose(
-            (4, lambda: step("POST connect/intentions", named, saves="intention")),
-            (2 * has_ids, lambda: step("PUT connect/intentions/{intention}", named)),
+            (4, lambda: step("POST connect/intentions", body, saves="intention")),
+            (2 * has_ids, lambda: step("PUT connect/intentions/{intention}", body)),
             (has_ids, lambda: step("DELETE connect/intentions/{intention}")),
-            (3 * by_names, lambda: step("PUT connect/intentions/exact !source !destination", fields)),
-            (by_names, lambda: step("DELETE connect/intentions/exact !source !destination")),
+        )
+
+    def _write_intention_by_name(self) -> Step:
+        return self._choose(
+            (3, lambda: self._step("PUT connect/intentions/exact !source !destination", self._create_intention())),
+            (1, lambda: self._step("DELETE connect/intentions/exact !source !destination")),
         )
 
     # --- Access control ---
