@@ -529,6 +529,9 @@ class _Sequence:
         rng, register = self._rng, self._register_plain
         kinds = {name: rng.choice(_GATEWAY_KINDS) for name in ("gate", "gate2")}
         has_wildcards = rng.random() < 0.4
+        # A wildcard of Consul 1.8 covers all services. Ours covers those inside the mesh or outside it, depending on its kind.
+        if has_wildcards and self._is_old:
+            kinds["gate2"] = kinds["gate"]
 
         def register_gateway(name: str) -> Step:
             return register(name, Kind=kinds[name])
@@ -539,6 +542,9 @@ class _Sequence:
         def write_gateway() -> Step:
             name = GATEWAYS.draw(rng)
             step = self._write_entry((kinds[name],), name)
+            for port, listener in enumerate((step.body or {}).get("Listeners", ()) if rng.random() < 0.8 else (), 80):
+                services = {service.get("Name"): service for service in listener.get("Services", ())}
+                listener |= {"Port": port, "Protocol": "http", "Services": list(services.values())}
             return write_gateway() if '"Name": "*"' in json.dumps(step.body) and not has_wildcards else step
 
         def write_defaults() -> Step:
@@ -548,8 +554,9 @@ class _Sequence:
         first = [*self._prepare_protocol(), *map(register_gateway, kinds), register("web")]
         writers: list[Writer] = [write_gateway] * 5 + [write_defaults]
         if has_wildcards:
-            sidecars = [] if "terminating-gateway" in kinds.values() else [register_sidecar("web")]
-            return [*first, register("db", Connect={"Native": True}), *sidecars], writers
+            has_terminating = "terminating-gateway" in kinds.values()
+            first.append(register("db", Connect={"Native": not (has_terminating and self._is_old)}))
+            return first if has_terminating else [*first, register_sidecar("web")], writers
         return first, [
             *writers,
             lambda: register(SERVICES.draw(rng), Connect={"Native": rng.random() < 0.4}),

@@ -110,12 +110,12 @@ def _parse_services(entry: dict[str, Any]) -> Iterator[GatewayService]:
 
 
 def _expand_wildcards(services: Sequence[GatewayService], names: Iterable[str]) -> Iterator[GatewayService]:
-    """Replace each wildcard by the services in `names` that the gateway does not list explicitly."""
-    explicit_names = {fold(service.service.name) for service in services}
+    """Replace each wildcard by the services in `names` that its listener or terminating gateway does not list explicitly."""
+    explicit = {(service.port, fold(service.service.name)) for service in services}
     for service in services:
         if service.service.name != _WILDCARD:
             yield service
             continue
         for name in names:
-            if fold(name) not in explicit_names:
+            if (service.port, fold(name)) not in explicit:
                 yield msgspec.structs.replace(service, service=Named(name), from_wildcard=True)

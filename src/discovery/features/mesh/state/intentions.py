@@ -293,7 +293,11 @@ class Intentions:
 
 
 def _sort_by_precedence(intentions: Iterable[Intention]) -> list[Intention]:
-    return sorted(intentions, key=lambda one: (-one.precedence, *_source(one), *_destination(one)))
+    """Sort as Consul does: of intentions with the same precedence, those with local sources come first."""
+    return sorted(
+        intentions,
+        key=lambda one: (-one.precedence, one.source_sameness_group, one.source_peer, *_source(one), *_destination(one)),
+    )
 
 
 def _source(intention: Intention) -> ServiceName:
