@@ -98,7 +98,7 @@ VALUES: Final[dict[str, Choice]] = {
     "KVOperation.Session": SESSIONS,
     "PreparedQuery.Session": SESSIONS,
     "Behavior": words("release delete | x"),
-    "PreparedQuery.Name": Choice(("q", "q", "q1", "web"), ("Q", "")),
+    "PreparedQuery.Name": Choice(("q", "q1", "q-web", "qa", "web"), ("Q", "")),
     "PreparedQuery.Token": words("<token1-secret>"),
     "QueryService.Service": words("web web db api | ${name.suffix} ${name.full} ${match(1)}"),
     "QueryService.Tags": words("a b !a !c | ${name.suffix}"),

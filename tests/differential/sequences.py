@@ -62,7 +62,7 @@ _NAMES: Final = {
     "session": SESSIONS,
     "name": words("p1 p2 | P1"),
     "method": words("m1 m1 m2"),
-    "query_name": words("<query1> <query2> q q1 q-web qa web | Q"),
+    "query_name": words("<query1> <query1> <query1> <query2> q q q1 q-web web | qa Q"),
     **{kind: words(f"<{kind}1> <{kind}1> <{kind}2>") for kind in ("query", "intention", "policy", "role", "token", "rule")},
 }
 """Values for the parts of a path that are in braces."""
@@ -230,18 +230,19 @@ class _Sequence:
         catalog = [self._register, self._register, self._register, self._deregister]
         match self._topic:
             case "keys":
-                return self._prepare_sessions(), [self._write_key] * 3 + [self._transact], _KEY_READS
+                keys = [self._step("PUT kv/{key}", "a", token=MANAGEMENT) for _ in range(3)]
+                return self._prepare_sessions() + keys, [self._write_key] * 3 + [self._transact], _KEY_READS
             case "sessions":
                 writers = [self._write_session] * 4 + [self._write_key] * 2 + [self._set_status] * 2 + [self._deregister]
                 return self._prepare_sessions(), writers, _SESSION_READS
             case "catalog":
-                return [], [*catalog, self._transact], _CATALOG_READS
+                return [self._register_plain("web")], [*catalog, self._transact], _CATALOG_READS
             case "agent":
                 return [self._register_at_agent()], [self._write_at_agent], _AGENT_READS * 2 + _CATALOG_READS
             case "queries":
                 instances = [self._register_plain(name) for name in ("web", "web", "db")]
                 return (
-                    [*instances, self._create_query()],
+                    [*instances, self._create_query(), self._create_query()],
                     [self._write_query] * 4 + [self._register, self._write_session],
                     _QUERY_READS,
                 )
@@ -359,8 +360,14 @@ class _Sequence:
     def _transact(self) -> Step:
         operations = [self._bodies.create(Operation) for _ in range(self._rng.choice((1, 1, 2, 3)))]
         for operation in operations:
+            # The other verbs often fail, and then the transaction has no effect.
+            for part in operation.values() if self._rng.random() < 0.4 else ():
+                part["Verb"] = "set"
             if "Check" in operation.get("Check", {}):
                 operation["Check"]["Check"].setdefault("Node", NODES.draw(self._rng))
+            # Consul would fill in the datacenter of the agent.
+            if self._is_remote and "Node" in operation.get("Node", {}):
+                operation["Node"]["Node"].setdefault("Datacenter", "dc2")
             for kind, lost in _LOST_IN_TRANSACTIONS.items():
                 record = operation.get(kind, {}).get(kind, {})
                 for part, name in itertools.product((record, record.get("Definition", {})), lost.split()):
@@ -479,8 +486,13 @@ class _Sequence:
 
     def _create_query(self, template: str = "POST query") -> Step:
         query = self._bodies.create(records.PreparedQuery)
+        if not self._created["session"]:
+            query.pop("Session", None)
+        if not self._created["query"]:
+            query["Name"] = "q"
         if self._is_remote:
-            query.setdefault("Service", {})["Failover"] = self._bodies.create(records.QueryFailover, Datacenters=["dc2"])
+            failover = self._bodies.create(records.QueryFailover, Datacenters=["dc2"], Targets=None)
+            query.setdefault("Service", {})["Failover"] = failover
         return self._step(template, query, saves="query" if template == "POST query" else "")
 
     def _write_query(self) -> Step:
