@@ -8,6 +8,8 @@ from .records import Record
 
 SERVICE_INTENTIONS: Final = "service-intentions"
 WILDCARD: Final = "*"
+FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
+"""Kinds that have a single entry, with its name."""
 
 
 class HeaderModifiers(Record, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from discovery.features.mesh.envoy.api_gateway import convert_route
 from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
-from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
+from discovery.model.config_entries import FIXED_NAMES, WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
@@ -49,7 +49,7 @@ def normalize_config_entry(
         raise InvalidRequest(f'invalid name ("{name}"), only "global" is supported')
     try:
         entry = msgspec.convert(
-            {**document, "Kind": kind, "Name": _FIXED_NAMES.get(kind, name)}, KINDS[kind], dec_hook=decode_duration
+            {**document, "Kind": kind, "Name": FIXED_NAMES.get(kind, name)}, KINDS[kind], dec_hook=decode_duration
         )
     except msgspec.ValidationError as error:
         raise InvalidRequest(f"malformed configuration entry: {error}") from None
@@ -83,10 +83,6 @@ def normalize_config_entry(
 def fill_defaults(entry: Any) -> Any:
     """Return the record of an entry with the values that Consul fills in at a write, but not in a restore."""
     return _FILLERS[entry.kind](entry) if entry.kind in _FILLERS else entry
-
-
-_FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
-"""Kinds that have a single entry, with its name."""
 
 
 def _normalize_defaults(entry: ServiceDefaults) -> ServiceDefaults:

@@ -19,7 +19,7 @@ from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model import requests as r
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.error_kinds import ErrorKind
@@ -154,7 +154,11 @@ async def _load_normalize() -> _Normalize:
 
 async def _prepare_entry_change(server: ServerContext, request: r.ConfigEntryRequest) -> schema.ConfigEntryChange:
     if request.op in ("delete", "delete-cas"):
-        return schema.ConfigEntryChange(replace(request, token=""))
+        name = FIXED_NAMES.get(request.kind, request.name)
+        # After a success, the caller would believe that the only entry of this kind is gone.
+        if request.name and fold(request.name) != fold(name):
+            raise InvalidRequest(f'invalid name ("{request.name}"), only "{name}" is supported')
+        return schema.ConfigEntryChange(replace(request, token="", name=name))
     normalize = await _load_normalize()
     await server.replica.finish_entry()
     stored = server.store.config_entries.find(request.kind, request.name)
