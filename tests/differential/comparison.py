@@ -18,7 +18,7 @@ from .sequences import Step
 
 NO_RESPONSE: Final = 599
 """Status of a request at which Consul has closed the connection, as it does for a filter on a field that a row lacks."""
-_VARYING_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Index", "Hash", "ContentHash", "LastContact"})
+_VARYING_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Index", "Hash", "ContentHash", "LastContact", "Conditions"})
 _VARYING_TEXTS: Final = re.compile(
     r"(?P<id>(?!5f1c0000|00000000)[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})|(?P<time>20\d\d-\d\d-\d\dT[\d:.]+(?:Z|[+-][\d:]+))"
     r"|(?P<address>127\.\d+\.\d+\.\d+)|(?P<virtual>240\.0\.\d+\.\d+)|(?P<key>-----BEGIN[^-]+-----[^-]+)"

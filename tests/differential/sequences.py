@@ -53,6 +53,8 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
 
 _NAMES: Final = {
     "service": words("web web web db db api gate web-sidecar-proxy | WEB consul"),
+    # For a name in other letter case, Consul applies only some entries of the service (docs/divergences.md).
+    "chain": words("web web web db db api | gate"),
     "gateway": GATEWAYS,
     "node": Choice(NODES.usual, ("N1",)),
     "key": KEYS,
@@ -247,7 +249,7 @@ class _Sequence:
                     _QUERY_READS,
                 )
             case "routing":
-                reads = (*(f"config/{kind}" for kind in _ROUTING_KINDS), *["discovery-chain/{service} compile-dc"] * 7)
+                reads = (*(f"config/{kind}" for kind in _ROUTING_KINDS), *["discovery-chain/{chain} compile-dc"] * 7)
                 return self._prepare_protocol() + self._prepare_subsets(), [lambda: self._write_entry(_ROUTING_KINDS)], reads
             case "gateways":
                 return *self._describe_gateways(), (*_GATEWAY_READS, *(f"config/{kind}" for kind in _GATEWAY_KINDS))
@@ -521,6 +523,9 @@ class _Sequence:
             delete = self._step(f"DELETE config/{kind}/{name}" + ("" if self._is_old else " cas"))
             return replace(delete, endpoint=f"DELETE config/{kind}")
         entry = self._bodies.create(KINDS[kind], Kind=kind, Name=None if kind == "mesh" else name)
+        if kind == "service-defaults" and entry.keys() - bodies.list_fields(KINDS[kind], "1.8").keys():
+            # Without a protocol, such an entry means TCP only in Consul (docs/divergences.md), and all later chains would differ.
+            entry.setdefault("Protocol", bodies.PROTOCOLS.draw(rng))
         if splits := entry.get("Splits"):
             entry["Splits"] = [
                 split | {"Weight": weight} for split, weight in zip(splits, _WEIGHTS[len(splits)].draw(rng), strict=True)
