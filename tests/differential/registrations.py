@@ -10,6 +10,7 @@ from typing import Any, Final
 Body = dict[str, Any]
 DIALING_TYPES: Final = ("HTTP", "TCP", "GRPC", "UDP", "H2PING")
 _TYPES: Final = ("TTL", *DIALING_TYPES, "AliasService")
+_SIDECAR_ALIAS: Final = {"AliasService": "<parent>"}
 
 
 def list_checks(service_id: str, definition: Body) -> dict[str, Body]:
@@ -28,7 +29,7 @@ def list_services(service: Body) -> dict[str, Body]:
         return {service_id: service}
     sidecar = given | {"Name": f"{service.get('Name')}-sidecar-proxy", "Tags": given.get("Tags") or service.get("Tags")}
     if not list_checks("", sidecar):
-        sidecar["Checks"] = [{"TCP": ""}, {"AliasService": service_id}]
+        sidecar["Checks"] = [{"TCP": ""}, _SIDECAR_ALIAS]
     return {service_id: service, f"{service_id}-sidecar-proxy": sidecar}
 
 
@@ -46,7 +47,11 @@ class Registrations:
         services = list_services(service)
         labels = {key: f"{each.get('Name')} {each.get('Tags') or []}" for key, each in services.items()}
         # In Consul, a check that stays shows the old name and tags of its service until the next full sync.
-        if not replaces_checks and any(self._labels[key] - {label} for key, label in labels.items()):
+        changed = {key for key, label in labels.items() if self._labels[key] - {label}}
+        if changed and not replaces_checks:
+            return False
+        # Here the alias of a sidecar that stays does not follow a service with another name.
+        if len(services) == 1 and any(self._labels[f"{key}-sidecar-proxy"] for key in changed):
             return False
         if replaces_checks and services.keys() & self._in_maintenance:
             return False
@@ -60,14 +65,13 @@ class Registrations:
         return True
 
     def admit_check(self, service_id: str, check_id: str, check: Body) -> bool:
-        alias = check.get("AliasService", "")
-        if "AliasNode" in check or (bool(alias) if self.has_node_checks else not service_id):
+        # Here an alias of an unrelated service reads the catalog, and notices a service without checks only within a minute.
+        if "AliasNode" in check or ("AliasService" in check and check != _SIDECAR_ALIAS):
             return False
-        # Aliases that form a cycle keep the status that one of them had first.
-        if alias and alias >= service_id:
+        if "AliasService" in check if self.has_node_checks else not service_id:
             return False
         # A check starts anew here if it gets another service or target. Consul runs all types that it has ever had.
-        target = (service_id, alias, *(name for name in _TYPES if name in check))
+        target = (service_id, *(name for name in _TYPES if name in check))
         return self._targets.setdefault(check_id, target) == target
 
     def begin_maintenance(self, service_id: str) -> None:

@@ -200,7 +200,8 @@ class _Sequence:
         # Entries and rights reach the other datacenter with a delay, and the registrations of an agent do not go there.
         self._is_remote = topic in ("keys", "sessions", "catalog", "queries") and rng.random() < 0.25
         self._has_narrow_token = topic == "acl" or rng.random() < 0.4
-        self._registrations = Registrations(has_node_checks=topic == "agent" and rng.random() < 0.4)
+        # Consul 1.8 does not stop a removed alias check, which then overwrites the checks of later sequences.
+        self._registrations = Registrations(has_node_checks=topic == "agent" and (self._is_old or rng.random() < 0.4))
         self._created: defaultdict[str, list[str]] = defaultdict(list)
         """Names that earlier steps have tried to create, by the part of a path that takes them."""
 
@@ -266,7 +267,7 @@ class _Sequence:
             case _:
                 method = self._step("PUT acl/auth-method", self._create_method("m1"), token=MANAGEMENT)
                 writers = [self._write_acl] * 4 + [self._write_key, self._register]
-                role = self._step("PUT acl/role", self._bodies.create(acl.AclRole, Name="p1"), saves="role", token=MANAGEMENT)
+                role = self._step("PUT acl/role", self._create_holder(acl.AclRole, Name="p1"), saves="role", token=MANAGEMENT)
                 return [method, role], writers, (*_ACL_READS, "kv/ !recurse", "catalog/services", "catalog/nodes")
 
     # --- Requests ---
@@ -405,7 +406,7 @@ class _Sequence:
         for service_id, definition in list_services(service).items():
             self._created["id"].append(service_id)
             self._created["check"] += [key for key, check in list_checks(service_id, definition).items() if "TTL" in check]
-        return self._step_with_checks("PUT agent/service/register" + " !replace-existing-checks" * replaces_checks, service)
+        return self._step("PUT agent/service/register" + " !replace-existing-checks" * replaces_checks, service)
 
     def _register_check(self) -> Step:
         check = self._prepare_check(self._bodies.create(CheckSpec, ID=CHECK_IDS.draw(self._rng), CheckID=None))
@@ -414,11 +415,7 @@ class _Sequence:
         if not self._registrations.admit_check(check.get("ServiceID", ""), check["ID"], check):
             return self._write_at_agent()
         self._created["check"].append(check["ID"])
-        return self._step_with_checks("PUT agent/check/register", check)
-
-    def _step_with_checks(self, template: str, body: dict[str, Any]) -> Step:
-        # Here an alias check sees only what its token may read.
-        return self._step(template, body, token=MANAGEMENT if "AliasService" in str(body) else None)
+        return self._step("PUT agent/check/register", check)
 
     def _switch_maintenance(self) -> Step:
         service_id = self._rng.choice(self._created["id"])
@@ -622,13 +619,25 @@ class _Sequence:
         settings = JWT_SETTINGS | {"ClaimMappings": {"a": "a"}, "ListClaimMappings": {"c": "c"}}
         return self._bodies.create(acl.AuthMethod, Name=name, Type="jwt", Config=settings)
 
+    def _create_holder(self, record: type[msgspec.Struct], **given: Any) -> dict[str, Any]:
+        """Return a token or role."""
+        holder = self._bodies.create(record, **given)
+        identities = holder.get("ServiceIdentities", [])
+        for identity in identities:
+            # Consul keeps a datacenter that is named twice.
+            identity["Datacenters"] = list(dict.fromkeys(identity.get("Datacenters", ())))
+        if self._is_old and identities:
+            # Consul 1.8 merges two identities of one service otherwise than 1.16.
+            holder["ServiceIdentities"] = list({identity.get("ServiceName"): identity for identity in identities}.values())
+        return holder
+
     def _write_acl(self) -> Step:
         create, method = self._bodies.create, _NAMES["method"].draw(self._rng)
         kind = self._rng.choice(("policy", "role", "token", "token", "rule", "method"))
         path, body = {
             "policy": lambda: ("acl/policy", create(acl.AclPolicy, Rules=self._create_rules())),
-            "role": lambda: ("acl/role", create(acl.AclRole)),
-            "token": lambda: ("acl/token", create(acl.AclToken)),
+            "role": lambda: ("acl/role", self._create_holder(acl.AclRole)),
+            "token": lambda: ("acl/token", self._create_holder(acl.AclToken)),
             "rule": lambda: ("acl/binding-rule", create(acl.BindingRule, AuthMethod=method)),
             "method": lambda: ("acl/auth-method", self._create_method(method)),
         }[kind]()
