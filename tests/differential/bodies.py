@@ -57,7 +57,10 @@ _KEY_SET: Final = "eyJrZXlzIjogW119"
 VALUES: Final[dict[str, Choice]] = {
     # --- Nodes, services and checks ---
     **_for_each("Node NodeName AliasNode Near", NODES),
-    **_for_each("RegisterRequest.ID Node.ID", Choice(tuple(f"5f1c0000-0000-4000-8000-00000000000{n}" for n in "123"), ("x",))),
+    **_for_each(
+        "RegisterRequest.ID Node.ID ServiceNode.ID",
+        Choice(tuple(f"5f1c0000-0000-4000-8000-00000000000{n}" for n in "123"), ("x",)),
+    ),
     **_for_each("Address LocalServiceAddress LocalBindAddress RegisterRequest.TaggedAddresses Node.TaggedAddresses", _ADDRESSES),
     **_for_each("Service ServiceName DestinationName DestinationServiceName ServiceSpec.Name", SERVICES),
     **_for_each("ServiceSpec.ID NodeService.ID ServiceID DestinationServiceID AliasService", SERVICE_IDS),
