@@ -263,7 +263,9 @@ class Installation:
 def _describe_records(records: Sequence[RR]) -> list[dict[str, Any]]:
     # Both programs return the records in a random order.
     rows = sorted((QTYPE[record.rtype], str(record.rname).lower(), str(record.rdata).lower(), record.ttl) for record in records)
-    return [{"Type": kind, "Name": name, "Data": data, "TTL": ttl} for kind, name, data, ttl in rows]
+    # Each program reports its own release, and Consul 1.8 none.
+    kept = [row for row in rows if "consul-version=" not in row[2]]
+    return [{"Type": kind, "Name": name, "Data": data, "TTL": ttl} for kind, name, data, ttl in kept]
 
 
 @contextlib.contextmanager
