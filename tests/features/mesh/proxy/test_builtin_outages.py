@@ -32,14 +32,22 @@ def create_token(host: Host, service: str) -> Any:
     return host.http("PUT", "acl/token", {"ServiceIdentities": [{"ServiceName": service}]})
 
 
-def test_pitfall_missing_read_permission_is_named_in_the_log(hosts: list[Host]) -> None:
+@pytest.mark.parametrize(
+    ("name", "rules", "expected"),
+    [
+        ("own", "", "lacks permission 'service:read' on \"hidden\""),
+        ("no-nodes", 'service "hidden" { policy = "read" }', "that the token has service:read and node:read"),
+    ],
+    ids=["service", "node"],
+)
+def test_pitfall_missing_read_permission_is_named_in_the_log(hosts: list[Host], name: str, rules: str, expected: str) -> None:
     host, port = hosts[0], fresh_port()
     host.http("PUT", "agent/service/register", {"Name": "hidden", "Port": 1, "Connect": {"Native": True}})
-    host.http("PUT", "acl/policy", {"Name": "own", "Rules": 'service "blind" { policy = "write" }'})
-    token = host.http("PUT", "acl/token", {"Policies": [{"Name": "own"}]})["SecretID"]
+    host.http("PUT", "acl/policy", {"Name": name, "Rules": 'service "blind" { policy = "write" } ' + rules})
+    token = host.http("PUT", "acl/token", {"Policies": [{"Name": name}]})["SecretID"]
     proxy = host.start_proxy("-service=blind", f"-upstream=hidden:{host.agent.address}:{port}", f"-token={token}")
     host.wait_until_denied(port)
-    proxy.wait_for_log("that the token has service:read and node:read")
+    proxy.wait_for_log(expected)
 
 
 def test_proxy_with_deleted_token_denies_connections(hosts: list[Host]) -> None:

@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from discovery.features.mesh.envoy.transparent import list_destination_addresses
 from discovery.features.mesh.xds.messages import ENDPOINTS, LISTENERS
 from tests.cluster.agents import Agent
 
@@ -104,13 +105,21 @@ def test_tagged_address_belongs_to_the_service_of_its_sidecar(mesh: Mesh) -> Non
 
 @pytest.mark.parametrize(
     "addresses",
-    [["."], ["a.b.example", "A-b.example"], [f"h{number}.example" for number in range(1001)]],
-    ids=["empty name", "same server name", "many"],
+    [["a.b.example", "A-b.example"], [f"h{number}.example" for number in range(1001)]],
+    ids=["same server name", "many"],
 )
 def test_unusable_destination_adds_nothing(mesh: Mesh, addresses: list[str]) -> None:
     add_destination(mesh, "odd", *addresses, protocol="http")
     link(mesh, "odd")
     assert select_chains(mesh, "203.0.113.9") == [OUTSIDE]
+
+
+def test_destination_with_an_empty_name_is_refused_and_unusable_if_it_is_stored(mesh: Mesh) -> None:
+    with pytest.raises(ValueError, match=r"400 .* is not an IP address or a host name"):
+        add_destination(mesh, "odd", ".")
+    # Release 0.3.0 has stored such entries.
+    with pytest.raises(ValueError, match="expected an IP address or a host name"):
+        list_destination_addresses({"Addresses": ["."]})
 
 
 def test_invalid_chain_of_one_service_does_not_withhold_the_listener(mesh: Mesh) -> None:
