@@ -7,6 +7,7 @@ or a body stands for the ID that an earlier step has saved under that name, beca
 import itertools
 import json
 import random
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -219,7 +220,7 @@ class _Sequence:
         for _ in range(self._rng.randint(6, 14)):
             write = self._rng.choice(writers)()
             watch = self._read(self._rng.choice(reads))
-            can_block = not any(part in watch.endpoint for part in ("DNS", "agent/", "execute", "explain", "check", "self"))
+            can_block = not re.search(r"DNS|agent/|/(execute|explain|check|self)$", watch.endpoint)
             yield replace(write, watch=watch) if can_block and self._rng.random() < 0.2 else write
             if write.endpoint.startswith("PUT agent/"):
                 # These reads also wait until both agents have synced, which later writes may depend on.
