@@ -242,7 +242,7 @@ class _Sequence:
             case "catalog":
                 return [self._register_plain("web")], [*catalog, self._transact], _CATALOG_READS
             case "agent":
-                return [self._register_at_agent()], [self._write_at_agent], _AGENT_READS * 2 + _CATALOG_READS
+                return [self._prepare_agent()], [self._write_at_agent], _AGENT_READS * 2 + _CATALOG_READS
             case "queries":
                 instances = [self._register_plain(name) for name in ("web", "web", "db")]
                 return (
@@ -400,8 +400,18 @@ class _Sequence:
                 self._prepare_check(check).pop("ID", None)
         return service
 
-    def _register_at_agent(self) -> Step:
-        service, replaces_checks = self._create_definition(), self._rng.random() < 0.2
+    def _prepare_agent(self) -> Step:
+        """Register the first service. Half of them have a sidecar, which takes most of its fields from the service."""
+        if self._rng.random() < 0.5:
+            return self._register_at_agent()
+        sidecar = {"Check": {"TTL": "1h"}} if self._is_old else {}
+        connect = {"SidecarService": sidecar}
+        return self._register_at_agent(
+            self._bodies.create(ServiceSpec, Kind=None, Proxy=None, Check=None, Checks=None, Connect=connect)
+        )
+
+    def _register_at_agent(self, given: dict[str, Any] | None = None) -> Step:
+        service, replaces_checks = given or self._create_definition(), self._rng.random() < 0.2
         if not self._registrations.admit_service(service, replaces_checks=replaces_checks):
             return self._register_at_agent()
         for service_id, definition in list_services(service).items():
