@@ -151,7 +151,7 @@ def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster)
         assert re.search(rf"stopped at the leader {leader.name}: .* waiting for {names}", doctor(address)["error raft"])
     finish(write)
     until(lambda: not read_stalled_seconds(leader), "the metric to return to 0")
-    assert "error raft" not in doctor(address)
+    until(lambda: "error raft" not in doctor(address), "doctor to notice that writes are committed again")
 
 
 @pytest.mark.processes("disks", "signals")
