@@ -33,7 +33,7 @@ def create_sidecar(
     """Return the sidecar of `parent` that `shorthand` describes.
 
     `used_ports` are the ports of the registered services. `current_port` is that of an earlier registration of this sidecar,
-    or 0. Raises `InvalidRequest`, also if no port is free.
+    or 0. Raises `InvalidRequest`, for example if no port is free.
     """
     spec = _convert(shorthand, ServiceSpec, "SidecarService")
     assert isinstance(spec, ServiceSpec)

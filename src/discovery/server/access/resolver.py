@@ -153,7 +153,7 @@ class ServerIdentityResolver:
     def find(self, secret: str) -> Identity:
         """Return the identity of a secret from the own state, which must not be half applied.
 
-        Raises `TokenUnknown`, also if the leader or the primary datacenter has to be asked.
+        Raises `TokenUnknown`, even if the leader or the primary datacenter has to be asked.
         """
         if not self.enabled:
             return EVERYONE
