@@ -104,7 +104,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
     parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
+    parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if setting := config.getoption("effect_of"):
+        marked = [item for item in items if any(setting in mark.args for mark in item.iter_markers("effect_of"))]
+        items[:] = [item for item in marked if not item.get_closest_marker("long")] or marked
 
 
 def pytest_cmdline_main(config: pytest.Config) -> None:
