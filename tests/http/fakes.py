@@ -134,9 +134,13 @@ class FakeServices:
     def checks(self) -> Mapping[str, HealthCheck]:
         return self.check_by_id
 
-    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
-        permit([NodeService(id=spec.id, service=spec.name)], [])
+    def add_service(
+        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
+    ) -> list[NodeService]:
+        services = [NodeService(id=spec.id, service=spec.name)]
+        permit(services, [])
         self._record_call("add_service", spec, replace_existing_checks)
+        return services
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
         return []

@@ -10,6 +10,7 @@ import json
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
@@ -150,6 +151,8 @@ class Client(NamedTuple):
         target = self._build_target(path, params)
         with self._translate_errors(method, target), self._send(method, target, body) as response:
             data = b"".join(self._read_chunks(io.BufferedReader(response)))
+        for warning in response.headers.get_all("x-discovery-warning", ()):
+            print(f"Warning: {warning}", file=sys.stderr)
         if response.status not in accept:
             raise self._create_status_error(path, response.status, data)
         self._record(method, params, response, data)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.model.feature import Feature
+from discovery.model.support import find_definition_gaps
 
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
@@ -43,6 +44,9 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     yield from _check_server_names(options, settings)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
+    for number, definition in enumerate(options.services):
+        for gap in find_definition_gaps(definition):
+            yield f"service {definition.get('ID') or definition.get('Name')}: {gap} ({settings['services'].items[number]})"
 
 
 def find_deprecation_warnings(settings: Settings) -> Iterator[str]:

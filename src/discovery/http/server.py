@@ -11,6 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
@@ -41,6 +43,7 @@ from .options import HttpOptions
 from .request.parser import create_get_request
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
+from .response.reply import warning_headers
 from .router import NotLoaded, Router
 from .routes import Route, clean_path, decode_path, split_target
 
@@ -283,6 +286,9 @@ class HttpServer:
             if self.api.identities.enabled:
                 await route.rule(context)
             reply = await (self._wait(route, handler, context) if query and _is_blocking(route, context) else handler(context))
+            if context.warnings and isinstance(reply, Reply):
+                # Requests share some replies, such as `DONE`.
+                reply = replace(reply, headers=reply.headers + warning_headers(context.warnings))
             for long_reply in context.long_replies:
                 assert self._connections is not None
                 self._connections.tasks.spawn(release_in_steps(long_reply))

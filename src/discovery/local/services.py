@@ -202,10 +202,13 @@ class LocalState:
 
     # --- Services ----------------------------------------------------------------------------------------------------
 
-    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
-        """Register a service through the API. Raises `DiscoveryError`. An invalid definition changes nothing.
+    def add_service(
+        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
+    ) -> list[NodeService]:
+        """Register a service through the API, and return it with its sidecar. Raises `DiscoveryError`.
 
-        `permit` gets the service, its sidecar and their checks. No registration ends a maintenance mode.
+        An invalid definition changes nothing. `permit` gets the service, its sidecar and their checks. No registration ends
+        a maintenance mode.
         """
         require_sizes(spec)
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
@@ -224,6 +227,7 @@ class LocalState:
             for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
                 if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
                     self.remove_check(check_id)
+        return services
 
     def _register(self, prepared: PreparedService) -> None:
         """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""

@@ -124,8 +124,10 @@ class LocalServices(Protocol):
         """Return the service with its `content_hash`, or None if it does not exist."""
 
     def checks(self) -> Mapping[str, HealthCheck]: ...
-    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
-        """Register a service, after `permit` has allowed it."""
+    def add_service(
+        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
+    ) -> list[NodeService]:
+        """Register a service, after `permit` has allowed it. Return it with its sidecar."""
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
         """Return the automatic sidecars that are removed together with a service."""

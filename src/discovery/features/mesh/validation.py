@@ -12,6 +12,7 @@ from discovery.config.tree import ConfigError
 from discovery.http.request.json_body import DecodeError
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import ConfigEntryRequest
+from discovery.model.support import find_gaps
 
 from .ca.settings import (
     PROVIDERS,
@@ -68,5 +69,9 @@ def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
 def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     if options.config_entries.bootstrap and not options.server:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
+    for number, request in enumerate(read_bootstrap_entries(options) if options.server else ()):
+        for found in find_gaps(request.kind, request.entry or {}):
+            refusal = f"{found.field} is not supported, so the entry is not created. {found.gap.reason}"
+            yield f"config_entries.bootstrap[{number}]: {refusal if found.is_protection else found}"
     if not options.server and any(key.startswith("connect.ca_") for key in settings):
         yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."

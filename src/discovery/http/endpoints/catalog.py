@@ -37,6 +37,7 @@ from discovery.model.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
+from discovery.model.support import find_service_gaps
 from discovery.tasks import runtime
 from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
 
@@ -65,6 +66,7 @@ async def register(context: RequestContext) -> Reply:
     context.require_addressable(body.node, body.service.service if body.service else "")
     request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, switched_by="")
     await context.call(methods.CATALOG_REGISTER, request)
+    context.warn(find_service_gaps(body.service))
     return context.boolean_reply(True)
 
 

@@ -16,7 +16,8 @@ from discovery.model.limits import MAX_ELEMENTS
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
-from discovery.tasks import Pauses, in_batches
+from discovery.model.support import find_service_gaps
+from discovery.tasks import Pauses
 
 from .access import server_decides
 
@@ -51,9 +52,11 @@ async def register(context: RequestContext) -> Reply:
         replace(registration, datacenter=registration.datacenter or context.datacenter, token="")
         for registration in await _decode(await context.read_body(MAX_BODY))
     ]
-    async for batch in in_batches(registrations):
-        for each in batch:
-            context.require_addressable(each.node, each.service.service if each.service else "")
+    pauses = Pauses()
+    for each in registrations:
+        await pauses.pause_if_due()
+        context.require_addressable(each.node, each.service.service if each.service else "")
+        context.warn(find_service_gaps(each.service))
     request = RegisterManyRequest(registrations=registrations, **context.request_fields())
     reply = await context.call(methods.CATALOG_REGISTER_MANY, request)
     if reply.errors:

@@ -25,6 +25,7 @@ from discovery.model.requests import (
     TxnResult,
     TxnServiceOp,
 )
+from discovery.model.support import find_service_gaps
 from discovery.tasks import find_long_lists, in_batches
 
 from .access import server_decides
@@ -101,6 +102,8 @@ async def apply(context: RequestContext) -> Reply:
     if any(_is_write(operation) for operation in operations):
         for operation in operations:
             _require_addressable(context, operation)
+            if operation.service is not None and operation.service.verb in _CREATING:
+                context.warn(find_service_gaps(operation.service.service))
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))
         if find_long_lists(reply):
             context.long_replies.append(reply)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -116,7 +116,10 @@ class RequestContext:
     `start_stream` has sent the head of the response.
     """
 
-    __slots__ = ("api", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming", "subpath")
+    __slots__ = (
+        "api", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming", "subpath",
+        "warnings",
+    )  # fmt: skip
 
     def __init__(
         self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str, lists: tuple[str, ...] = ()
@@ -133,6 +136,7 @@ class RequestContext:
         """Replies of the servers with long lists. The HTTP server releases them after the response (`release_in_steps`)."""
         self.shared: SharedResult | None = None
         """Identity of the result of `read`, if identical blocking queries have it too."""
+        self.warnings: dict[str, None] = {}
         self.params = Params(query, lists) if query else NO_PARAMS
 
     # --- Parameters and body -----------------------------------------------------------------------------------------
@@ -358,6 +362,10 @@ class RequestContext:
         return type(reply)(**{name: getattr(reply, name) for name in QueryMeta.__struct_fields__})
 
     # --- Replies -----------------------------------------------------------------------------------------------------
+
+    def warn(self, warnings: Iterable[object]) -> None:
+        """Add a header `X-Discovery-Warning` with the text of each warning to the reply, unless the handler raises an error."""
+        self.warnings |= dict.fromkeys(map(str, warnings))
 
     @property
     def pretty(self) -> bool:

@@ -39,6 +39,8 @@ _LONG_BODY_BYTES: Final = 4 << 20
 """Size from which a body is neither copied nor cached."""
 _MIN_THREAD_BYTES: Final = 256 * 1024
 """Size in bytes from which a body is compressed in a thread."""
+_MAX_WARNINGS: Final = 16
+_MAX_WARNING_BYTES: Final = 300
 
 
 class LazyParts:
@@ -108,6 +110,15 @@ def header(name: str, value: str) -> bytes:
     """Return a header line. Control characters, which a value cannot contain, become spaces."""
     clean = "".join(c if c.isprintable() else " " for c in value)
     return f"{name}: {clean}\r\n".encode()
+
+
+def warning_headers(warnings: Iterable[str]) -> bytes:
+    """Return a header line in ASCII for each warning. Their size is limited, because reverse proxies refuse long heads."""
+    texts = list(warnings)
+    if len(texts) > _MAX_WARNINGS:
+        texts[_MAX_WARNINGS - 1 :] = [f"{len(texts) - _MAX_WARNINGS + 1} more warnings are not shown"]
+    escaped = (text[:_MAX_WARNING_BYTES].encode("unicode_escape")[:_MAX_WARNING_BYTES] for text in texts)
+    return b"".join(b"X-Discovery-Warning: %s\r\n" % each for each in escaped)
 
 
 @functools.lru_cache(maxsize=64)

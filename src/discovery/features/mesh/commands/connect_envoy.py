@@ -191,7 +191,7 @@ def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
             proxy = read_merged_proxy(client, service)
         except StatusError as error:
             print(f"Warning: config entries not read, their settings for metrics may be missing: {error}", file=sys.stderr)
-    if refusals := sorted(set(find_refusals(msgspec.to_builtins(proxy)))):
+    if refusals := sorted(set(find_refusals(proxy, {}))):
         raise CommandError(f"Cannot run Envoy for {service.id}: {'; '.join(refusals)}")
     config = {name.lower(): value for name, value in (proxy.config or {}).items()}
     if port := args.number("envoy-ready-bind-port"):

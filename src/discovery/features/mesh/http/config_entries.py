@@ -27,6 +27,7 @@ from discovery.model import methods
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
+from discovery.model.support import find_gaps
 from discovery.transport.filtering import apply_filter
 
 _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
@@ -74,6 +75,8 @@ async def validate(context: RequestContext) -> Reply:
 async def _read_change(context: RequestContext, operation: str) -> ConfigEntryRequest:
     entry = await decode_entry(await context.read_body())
     context.require_addressable(entry["Name"])
+    if operation == "upsert":
+        context.warn(await asyncio.to_thread(list, find_gaps(entry["Kind"], entry)))
     return ConfigEntryRequest(op=operation, kind=entry["Kind"], name=entry["Name"], entry=entry, **context.request_fields())
 
 

@@ -83,9 +83,8 @@ class Protections:
         self._certificates.set_parameters(mesh.get("TLS") or {})
         service = NodeService(service=self._service, proxy=msgspec.convert(self._proxy, Proxy))
         proxy = merge_defaults(service, {name: self._entries.get(name, {}) for name in list_entry_names(service)})
-        rate_limits = self._entries["service-defaults", self._service].get("RateLimits")
-        if refusal := next(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": rate_limits}), None):
-            raise ValueError(refusal)
+        if refusals := find_refusals(proxy, self._entries["service-defaults", self._service]):
+            raise ValueError(refusals[0])
         if proxy.mode == "transparent":
             raise ValueError('the built-in proxy cannot be transparent, use `connect envoy` or set Mode to "direct"')
         self._is_closed = False

@@ -128,9 +128,7 @@ class Collector:
             return None
         # The agent's own merge is optional and may lag. A proxy must not start without a protection that these entries request.
         proxy, refusals = _merge(self._service, entries)
-        self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(
-            msgspec.to_builtins(proxy)
-        )
+        self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(proxy)
         return Inputs(
             service=self._service,
             datacenter=self._caller.datacenter,
@@ -430,7 +428,7 @@ class Collector:
 def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Proxy, list[str]]:
     """Return the effective settings of a service, and the reasons why it must pass no traffic."""
     proxy, own = merge_defaults(service, entries), entries.get((SERVICE_DEFAULTS, get_service_name(service)), {})
-    return proxy, list(find_refusals(msgspec.to_builtins(proxy) | {"RateLimits": own.get("RateLimits")}))
+    return proxy, find_refusals(proxy, own)
 
 
 def _is_local_service(upstream: Upstream, datacenter: str) -> bool:

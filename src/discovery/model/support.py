@@ -1,0 +1,278 @@
+"""Fields of registrations and configuration entries that can be stored, but are not implemented.
+
+`GAPS` is the only list of them. It has two sorts of rows:
+
+- A *protection* would refuse or secure traffic in Consul. A write that adds one is refused. One that is already stored, or that
+  arrives by replication, a restore or a migration, stays stored, and proxies refuse the traffic that it applies to.
+- Any other field has no effect, and its writer gets a warning.
+
+The refusals, the warnings, the logs of proxies and the reference of the entries all come from this table. Documents have the
+field names of the HTTP API. They may come from another program, so no type is assumed.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from .errors import InvalidRequest
+from .records import NodeService
+from .service_rules import CONNECT_PROXY, GATEWAYS
+
+SERVICE: Final = "service"
+SIDECAR: Final = "sidecar"
+GATEWAY: Final = "gateway"
+REGISTRATIONS: Final = (SERVICE, SIDECAR, GATEWAY)
+"""Owners of the fields of registrations. The other owners are kinds of entries."""
+
+
+class Effect(Enum):
+    """Result of a stored field. All but `NONE` belong to protections."""
+
+    NONE = "has no effect"
+    CLOSES_PROXY = "the proxy refuses all traffic"
+    PREVENTS_START = "`connect envoy` refuses to start"
+    CLOSES_PORT = "the port stays closed"
+    REFUSES_REQUESTS = "the requests that it applies to are refused"
+    LIMITS_NOTHING = "no request is limited"
+
+
+class Gap(NamedTuple):
+    """Field that is not implemented, if `applies` accepts its value.
+
+    `path` has names with dots between them. It passes through all items of a list, and `*` stands for each key of an object that
+    is not among `known_keys`. `reason` explains a field without effect, or gives advice for a protection.
+    """
+
+    owners: tuple[str, ...]
+    path: str
+    reason: str
+    effect: Effect = Effect.NONE
+    applies: Callable[[Any], object] = bool
+    condition: str = ""
+    """The meaning of `applies` or `known_keys`, for the reference."""
+    known_keys: tuple[str, ...] = ()
+
+
+class Finding(NamedTuple):
+    """Use of a gap. `field` names the items of lists, as in `Sources[web].Permissions.JWT`."""
+
+    field: str
+    gap: Gap
+
+    @property
+    def is_protection(self) -> bool:
+        return self.gap.effect is not Effect.NONE
+
+    def __str__(self) -> str:
+        if self.is_protection:
+            return f"{self.field} is not supported, so {self.gap.effect.value}. {self.gap.reason}"
+        return f"{self.field} has no effect: {self.gap.reason}"
+
+
+# --- Keys of `Config` that a proxy reads ---
+
+RAW_OVERRIDES: Final = ("envoy_public_listener_json", "envoy_local_cluster_json", "envoy_listener_json", "envoy_cluster_json")
+"""Keys that replace a listener or cluster, which may contain filters or TLS of its own."""
+_TEMPLATE: Final = "envoy_bootstrap_json_tpl"
+_BOOTSTRAP_KEYS: Final = (
+    "envoy_prometheus_bind_addr", "envoy_stats_bind_addr", "envoy_ready_bind_addr", "envoy_statsd_url", "envoy_dogstatsd_url",
+    "envoy_stats_tags", "envoy_stats_flush_interval", "envoy_stats_config_json", "envoy_extra_stats_sinks_json",
+    "envoy_extra_static_clusters_json", "envoy_extra_static_listeners_json", "envoy_tracing_json",
+)  # fmt: skip
+_SIDECAR_KEYS: Final = (
+    "protocol", "bind_address", "bind_port", "local_connect_timeout_ms", "local_request_timeout_ms", "local_idle_timeout_ms",
+    "max_inbound_connections", "max_request_headers_kb", "balance_inbound_connections", "local_service_address",
+    "handshake_timeout_ms",
+)  # fmt: skip
+_GATEWAY_KEYS: Final = (
+    "envoy_gateway_bind_addresses", "envoy_gateway_bind_tagged_addresses", "envoy_gateway_no_default_bind",
+    "envoy_mesh_gateway_bind_addresses", "envoy_mesh_gateway_bind_tagged_addresses", "envoy_mesh_gateway_no_default_bind",
+)  # fmt: skip
+_UPSTREAM_KEYS: Final = ("protocol", "connect_timeout_ms", "limits", "passive_health_check", "balance_outbound_connections")
+
+# --- The table ---
+
+_OPTIONAL_EXTENSIONS: Final = ("builtin/aws/lambda", "builtin/otel-access-logging", "builtin/property-override")
+"""Extensions that decide about no request. Any other one may refuse some, whether it is `Required` or not."""
+_DEFAULTS: Final = ("proxy-defaults", "service-defaults")
+_REMOVE: Final = "Remove it."
+_CHECK_TOKENS: Final = "Remove it, and check the tokens in the service."
+_USE_CERTIFICATE: Final = "Remove it, and use an inline-certificate with an API gateway."
+_USE_LIMITS: Final = "Use limits.request_limits in the configuration of the servers."
+_NO_PEERS: Final = "cluster peering is not available"
+_NO_GROUPS: Final = "sameness groups are not available"
+_NO_LOCALITY: Final = "instances are not preferred by their locality"
+_IN_ORDER: Final = "failover always uses its targets in their order"
+
+
+def _is_protective(extension: Any) -> bool:
+    return not isinstance(extension, Mapping) or extension.get("Required") or extension.get("Name") not in _OPTIONAL_EXTENSIONS
+
+
+def _having(field: str) -> Callable[[Any], object]:
+    return lambda value: isinstance(value, Mapping) and value.get(field)
+
+
+def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
+    """Yield the rows that the `Proxy` of a registration shares with the entries for defaults."""
+    path, optional = f"{prefix}EnvoyExtensions", ", ".join(f"`{name}`" for name in _OPTIONAL_EXTENSIONS)
+    yield Gap(owners, path, _REMOVE, Effect.CLOSES_PROXY, _is_protective, f"with `Required`, or other than {optional}")
+    yield Gap(owners, path, "extensions are not applied", applies=lambda each: not _is_protective(each), condition=optional)
+    yield Gap(
+        owners,
+        f"{prefix}MutualTLSMode",
+        "proxies always require mutual TLS",
+        applies=lambda mode: mode == "permissive",
+        condition="`permissive`",
+    )
+
+
+def _list_config_gaps(owners: tuple[str, ...], path: str, keys: tuple[str, ...], reader: str) -> Iterator[Gap]:
+    yield from (Gap(owners, f"{path}.{key}", _REMOVE, Effect.CLOSES_PROXY) for key in RAW_OVERRIDES)
+    yield Gap(owners, f"{path}.{_TEMPLATE}", "Remove it, and edit the output of -bootstrap.", Effect.PREVENTS_START)
+    yield _build_unread_keys(owners, path, (*keys, *_BOOTSTRAP_KEYS, *RAW_OVERRIDES, _TEMPLATE), reader)
+
+
+def _build_unread_keys(owners: tuple[str, ...], path: str, keys: tuple[str, ...], reader: str) -> Gap:
+    return Gap(owners, f"{path}.*", f"no {reader} reads this key", condition="any other key", known_keys=keys)
+
+
+def _list_route_gaps(path: str) -> Iterator[Gap]:
+    owners, effect = ("http-route",), Effect.REFUSES_REQUESTS
+    yield Gap(owners, f"{path}.JWT", _CHECK_TOKENS, effect, _having("Providers"))
+    yield Gap(owners, f"{path}.ExtAuthz", _REMOVE, effect, _having("Enabled"))
+    yield Gap(owners, f"{path}.ExtProc", _REMOVE, effect)
+
+
+GAPS: Final = (
+    # Registrations
+    *_list_proxy_gaps(REGISTRATIONS, "Proxy."),
+    *_list_config_gaps((SERVICE,), "Proxy.Config", (*_SIDECAR_KEYS, *_GATEWAY_KEYS), "proxy"),
+    *_list_config_gaps((SIDECAR,), "Proxy.Config", _SIDECAR_KEYS, "sidecar"),
+    *_list_config_gaps((GATEWAY,), "Proxy.Config", _GATEWAY_KEYS, "gateway"),
+    *(Gap(REGISTRATIONS, f"Proxy.Upstreams.Config.{key}", _REMOVE, Effect.CLOSES_PORT) for key in RAW_OVERRIDES),
+    _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config", (*_UPSTREAM_KEYS, *RAW_OVERRIDES), "upstream"),
+    Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPeer", f"{_NO_PEERS}, and the port of the upstream stays closed"),
+    Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPort", "the mesh has no named ports, and the upstream stays closed"),
+    Gap(REGISTRATIONS, "Proxy.LocalServicePorts", "a sidecar forwards only to LocalServicePort"),
+    # Defaults
+    *_list_proxy_gaps(_DEFAULTS, ""),
+    *_list_config_gaps(("proxy-defaults",), "Config", (*_SIDECAR_KEYS, *_GATEWAY_KEYS), "proxy"),
+    Gap(("proxy-defaults",), "FailoverPolicy", _IN_ORDER),
+    Gap(("proxy-defaults", "service-resolver"), "PrioritizeByLocality", _NO_LOCALITY),
+    Gap(("service-defaults",), "RateLimits", _REMOVE, Effect.CLOSES_PROXY, _having("InstanceLevel")),
+    *(
+        Gap(("service-defaults",), f"UpstreamConfig.{part}.{field}", _REMOVE, Effect.CLOSES_PORT)
+        for part in ("Defaults", "Overrides")
+        for field in ("EnvoyListenerJSON", "EnvoyClusterJSON")
+    ),
+    Gap(("service-defaults",), "UpstreamConfig.Overrides.Peer", _NO_PEERS),
+    # Resolvers
+    Gap(("service-resolver",), "Failover.*.Policy", _IN_ORDER),
+    *(Gap(("service-resolver",), f"{path}.Peer", _NO_PEERS) for path in ("Redirect", "Failover.*.Targets")),
+    *(Gap(("service-resolver",), f"{path}.SamenessGroup", _NO_GROUPS) for path in ("Redirect", "Failover.*")),
+    # Intentions
+    Gap(("service-intentions",), "JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
+    Gap(("service-intentions",), "Sources.Permissions.JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
+    Gap(("service-intentions",), "Sources.Peer", _NO_PEERS),
+    Gap(("service-intentions",), "Sources.SamenessGroup", _NO_GROUPS),
+    # Gateways and their routes
+    Gap(("ingress-gateway", "api-gateway"), "TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
+    Gap(("ingress-gateway", "api-gateway"), "Listeners.TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
+    Gap(("ingress-gateway",), "Listeners.Services.TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
+    Gap(("api-gateway",), "ExtAuthz", _REMOVE, Effect.CLOSES_PORT, _having("Enabled")),
+    Gap(("api-gateway",), "Listeners.Override.JWT", _CHECK_TOKENS, Effect.CLOSES_PORT, _having("Providers")),
+    Gap(("api-gateway",), "Listeners.Default.JWT", _CHECK_TOKENS, Effect.CLOSES_PORT, _having("Providers")),
+    *_list_route_gaps("Rules.Filters"),
+    *_list_route_gaps("Rules.Services.Filters"),
+    Gap(("http-route",), "Rules.Services.TLS.SDS", _USE_CERTIFICATE, Effect.REFUSES_REQUESTS),
+    Gap(("tcp-route",), "Services.TLS.SDS", _USE_CERTIFICATE, Effect.REFUSES_REQUESTS),
+    # The whole cluster
+    Gap(("mesh",), "Peering", _NO_PEERS),
+    Gap(("exported-services",), "Services", "there are no peers or partitions to export to"),
+    Gap(("sameness-group",), "Members", _NO_GROUPS),
+    Gap(("jwt-provider",), "JSONWebKeySet", "proxies do not verify JSON Web Tokens"),
+    Gap(("control-plane-request-limit",), "Mode", _USE_LIMITS, Effect.LIMITS_NOTHING, lambda m: m == "enforcing", "`enforcing`"),
+    Gap(
+        ("control-plane-request-limit",),
+        "Mode",
+        "servers count requests only for limits.request_limits",
+        applies=lambda mode: mode in ("", "permissive"),
+        condition="`permissive` or empty",
+    ),
+    # The rate 0 refuses all requests.
+    *(
+        Gap(("rate-limit",), f"Config.{rate}", _USE_LIMITS, Effect.LIMITS_NOTHING, lambda value: value is not None)
+        for rate in ("ReadRate", "WriteRate")
+    ),
+)
+
+# --- Search ---
+
+_ITEM_NAMES: Final = ("Name", "DestinationName", "Port")
+_MAX_NAME_LENGTH: Final = 80
+
+
+def find_gaps(owner: str, document: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yield the fields of a document that are not implemented. `owner` is the kind of an entry, or in `REGISTRATIONS`."""
+    for gap, steps in _BY_OWNER.get(owner, ()):
+        if steps[0] in document:
+            yield from (Finding(field, gap) for field, value in _walk(gap, document, steps, "") if gap.applies(value))
+
+
+def find_definition_gaps(definition: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yield those of a service, and of the sidecar in its definition."""
+    kind = definition.get("Kind")
+    yield from find_gaps(SIDECAR if kind == CONNECT_PROXY else GATEWAY if kind in GATEWAYS else SERVICE, definition)
+    if isinstance(sidecar := (definition.get("Connect") or {}).get("SidecarService"), Mapping):
+        yield from (Finding(f"Connect.SidecarService.{field}", gap) for field, gap in find_gaps(SIDECAR, sidecar))
+
+
+def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
+    """Yield those of a registered service. Its sidecar is a service of its own."""
+    if service is not None:
+        yield from find_definition_gaps(msgspec.to_builtins(service, enc_hook=str) | {"Connect": None})
+
+
+def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> None:
+    """Raise `InvalidRequest` if a write adds a protection. Those in `stored` may stay, change their values, or move in a list."""
+    added = [each for each in new if each.is_protection]
+    remaining = Counter(_fold_key(each.field) for each in stored if each.is_protection) if added else Counter()
+    for field, gap in added:
+        remaining[_fold_key(field)] -= 1
+        if remaining[_fold_key(field)] < 0:
+            raise InvalidRequest(f"{field} is not supported, so the write is refused. Otherwise {gap.effect.value}. {gap.reason}")
+
+
+def _walk(gap: Gap, value: Any, steps: list[str], field: str) -> Iterator[tuple[str, Any]]:
+    """Yield name and value of the fields at `steps` below `value`, whose own name is `field`."""
+    # The value of a key in `Config` may be a list, but is one setting.
+    if isinstance(value, list | tuple) and (steps or "Config." not in gap.path):
+        for item in value:
+            name = next(filter(None, map(item.get, _ITEM_NAMES)), "") if isinstance(item, Mapping) else ""
+            yield from _walk(gap, item, steps, f"{field}[{str(name)[:_MAX_NAME_LENGTH]}]" if name else field)
+    elif not steps:
+        yield field, value
+    elif isinstance(value, Mapping):
+        if steps[0] == "*":
+            known = set(map(_fold_key, gap.known_keys))
+            keys = [key for key in value if _fold_key(key) not in known]
+        elif field.endswith("Config"):
+            keys = [key for key in value if _fold_key(key) == _fold_key(steps[0])]
+        else:
+            keys = [steps[0]] if steps[0] in value else []
+        for key in keys:
+            yield from _walk(gap, value[key], steps[1:], f"{field}.{key[:_MAX_NAME_LENGTH]}" if field else key)
+
+
+def _fold_key(key: str) -> str:
+    """Return the same text for all spellings of a key that proxies read, such as `bind_port` and `BindPort`."""
+    return key.replace("_", "").lower()
+
+
+_BY_OWNER: Final = {
+    owner: [(gap, gap.path.split(".")) for gap in GAPS if owner in gap.owners] for gap in GAPS for owner in gap.owners
+}
