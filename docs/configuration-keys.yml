@@ -24,7 +24,7 @@ Addresses and ports:
   advertise_addr_wan_ipv4: Tagged address `wan_ipv4` of the node.
   advertise_addr_wan_ipv6: Tagged address `wan_ipv6` of the node.
   tagged_addresses: Additional addresses of the node in the catalog, by name.
-  translate_wan_addrs: Whether lookups in other datacenters return WAN addresses.
+  translate_wan_addrs: Whether HTTP and DNS return [WAN addresses](datacenters.md#addresses-of-another-datacenter) for other datacenters.
   serf_lan: Listen address of gossip within the datacenter. Defaults to `bind_addr`.
   serf_wan: Listen address of gossip between datacenters. Defaults to `bind_addr`.
   client_addr: Listen addresses of DNS, HTTP, HTTPS and gRPC.

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.records import CheckServiceNode, Node, NodeService
+from discovery.model.wan_addresses import find_wan_port, rank_addresses, remove_ports
 
 from .wire import AAAA, ANY, A
 
@@ -62,13 +63,11 @@ def select_service_address(service: NodeService, families: Families, *, use_wan:
     """Return the address of a service, like `select_node_address`."""
     if not service.address and not service.tagged_addresses:
         return "", b""
-    tagged = {tag: address.address for tag, address in (service.tagged_addresses or {}).items()}
-    return _select_address(service.address, tagged, families, use_wan=use_wan)
+    return _select_address(service.address, remove_ports(service.tagged_addresses), families, use_wan=use_wan)
 
 
 def service_port(service: NodeService, *, use_wan: bool) -> int:
-    wan = (service.tagged_addresses or {}).get("wan") if use_wan else None
-    return wan.port if wan is not None and wan.port else service.port
+    return find_wan_port(service.port, service.tagged_addresses) if use_wan else service.port
 
 
 def select_named_port(instances: Iterable[CheckServiceNode], name: str) -> Iterator[CheckServiceNode]:
@@ -88,13 +87,8 @@ def select_named_port(instances: Iterable[CheckServiceNode], name: str) -> Itera
 
 
 def _select_address(plain: str, tagged: Mapping[str, str] | None, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
-    if tagged:
-        v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
-        if use_wan:
-            plain, v4, v6 = tagged.get("wan", plain), tagged.get("wan_ipv4", v4), tagged.get("wan_ipv6", v6)
-        for family, text in ((_V6, v6), (_V4, v4)):
-            # The catalog accepts any text under these tags, including an address of the other family.
-            if text and family in families and len(address := pack_address(text)) in (0, *families):
-                return text, address
-    address = pack_address(plain)
-    return (plain, address) if not address or len(address) in families else ("", b"")
+    for text, version in rank_addresses(plain, tagged, use_wan=use_wan) if tagged else ((plain, 0),):
+        # The catalog accepts any text under a tag, including an address of the other family.
+        if (not version or (_V4 if version == 4 else _V6) in families) and len(address := pack_address(text)) in (0, *families):
+            return text, address
+    return "", b""

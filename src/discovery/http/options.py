@@ -20,7 +20,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     default_query_time: float = 300.0
     max_query_time: float = 600.0
     translate_wan_addrs: bool = False
-    """Adds the header `X-Consul-Translate-Addresses`. The servers translate the addresses."""
+    """Responses about other datacenters have WAN addresses, and all have the header `X-Consul-Translate-Addresses`."""
     prometheus: bool = False
     """Serves the metrics for Prometheus (`telemetry.prometheus_retention_time` above 0)."""
     enable_debug: bool = False

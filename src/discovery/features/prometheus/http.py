@@ -49,7 +49,7 @@ async def list_targets(context: RequestContext) -> Reply:
     if not result.reply.nodes and context.api.identities.enabled:
         await _refuse_hidden_catalog(context)
     groups, datacenter, pauses = [], context.datacenter, Pauses()
-    for instances in by_name.values():
+    for instances in (await context.translate(by_name)).values():
         for instance in instances:
             groups.append(_build_group(instance, datacenter))
             await pauses.pause_if_due()

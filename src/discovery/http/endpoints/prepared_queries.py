@@ -140,7 +140,7 @@ async def execute(context: RequestContext) -> Reply:
         reply, cache_headers = await context.call(methods.PREPARED_QUERY_EXECUTE, request), b""
     body = QueryExecuteReply(
         service=reply.service,
-        nodes=[nullify_instance_lists(item) for item in reply.nodes or ()],
+        nodes=[nullify_instance_lists(item) for item in await context.translate(reply.nodes, reply.datacenter) or ()],
         dns=reply.dns,
         datacenter=reply.datacenter,
         peer_name="",

@@ -21,6 +21,7 @@ from discovery.http.response.cache_policy import CachePolicy, index_headers, is_
 from discovery.http.response.errors import text_reply
 from discovery.http.response.long_json import encode_json, encode_within
 from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, compress_in_thread, is_compressed_in_thread, to_json
+from discovery.http.response.translation import translate_addresses
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.authors import name_receiver
@@ -31,7 +32,7 @@ from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
-from discovery.tasks import find_long_lists, runtime
+from discovery.tasks import Pauses, find_long_lists, runtime
 from discovery.tasks.response_memory import LimitReached, response_share
 
 from .http_request import HttpRequest
@@ -371,6 +372,12 @@ class RequestContext:
     def pretty(self) -> bool:
         return self.api.agent.dev or "pretty" in self.params
 
+    async def translate(self, value: T, datacenter: str = "") -> T:
+        """Apply `translate_wan_addrs` to records of `datacenter`, by default that of the request. Filters must precede this."""
+        if self.api.options.translate_wan_addrs and (datacenter or self.datacenter) != self.api.agent.datacenter:
+            value = await translate_addresses(value, Pauses())
+        return value
+
     def json_reply(self, value: Any, *, status: int = 200, headers: bytes = b"") -> Reply:
         return Reply(status, to_json(value, pretty=self.pretty), JSON, headers)
 
@@ -394,7 +401,8 @@ class RequestContext:
         headers: bytes = b"",
         cache_policy: CachePolicy | None = None,
     ) -> Reply:
-        """Return `value` as JSON, with the headers of a query. See `raw_query_reply`."""
+        """Return `value` as JSON, with translated addresses and the headers of a query. See `raw_query_reply`."""
+        value = await self.translate(value)
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
         if self.shared is not None and cache_policy is not None:
             return await self._add_shared_body(reply, value)
