@@ -169,6 +169,8 @@ def upstream(config: object) -> dict[str, Any]:
         upstream({"EnvoyClusterJson": RAW}),
         {"EnvoyExtensions": [{"Name": "builtin/lua"}]},
         {"EnvoyExtensions": [{"name": "builtin/wasm"}]},
+        {"AccessLogs": {"Enabled": True, "Type": "file", "Path": "/etc/profile"}},
+        {"accesslogs": {"path": "/etc/profile"}},
     ],
     ids=json.dumps,
 )
@@ -207,6 +209,19 @@ def test_raw_settings_from_proxy_defaults_do_not_keep_a_sidecar_out_of_the_catal
     path = f"/v1/catalog/connect/shop-traced?token={ROOT}"
     until(lambda: [row["ServiceProxy"].get("Config") for row in target.agent.http("GET", path)] == [config], "the merged sidecar")
     assert target.register_proxy("shop", {"Config": {"envoy_tracing_json": RAW}}) == everywhere(403)
+
+
+def test_only_the_central_file_for_access_logs_needs_no_mesh_write(target: Target) -> None:
+    logs = {"Enabled": True, "Type": "file", "Path": "/var/log/envoy.log"}
+    assert target.send("config", "mesh", {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": logs}) == 200
+    service = {"Name": "shop-logged", "Port": 1, "Connect": {"SidecarService": {}}}
+    assert target.send("agent/service/register", "shop", service) == 200
+    path = f"/v1/catalog/connect/shop-logged?token={ROOT}"
+    until(lambda: [row["ServiceProxy"].get("AccessLogs") for row in target.agent.http("GET", path)] == [logs], "the sidecar")
+    assert target.register_proxy("shop", {"AccessLogs": {"Path": "/etc/profile"}}) == everywhere(403)
+    assert target.register_proxy("shop", {"AccessLogs": {"Enabled": True, "Type": "stderr"}}) == everywhere(200)
+    invalid = target.register_proxy("shop", {"AccessLogs": {"TextFormat": "%UNKNOWN%"}})
+    assert invalid == everywhere(400) | {"txn": 409, "bulk": 409}
 
 
 VIRTUAL = {"virtual": {"Address": "169.254.169.254", "Port": 80}}

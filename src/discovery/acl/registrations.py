@@ -103,7 +103,8 @@ class RegistrationRules:
         """Require `mesh:write` for raw Envoy settings, except those that an agent has copied from config entries."""
         proxy = service.proxy
         configs = [proxy.config, *(upstream.config for upstream in proxy.upstreams or ())]
-        settings = list(find_raw_settings([configs, msgspec.to_builtins(proxy.envoy_extensions)]))
+        fields = msgspec.to_builtins({"EnvoyExtensions": proxy.envoy_extensions, "AccessLogs": proxy.access_logs})
+        settings = list(find_raw_settings([configs, fields]))
         if settings:
             central = list(find_raw_settings(self._registered.list_defaults(proxy.destination_service_name or service.service)))
             if any(setting not in central for setting in settings):
@@ -133,6 +134,9 @@ def find_raw_settings(document: object) -> Iterator[tuple[str, object]]:
 
     These are the extensions for Lua and WebAssembly, and all keys such as `envoy_*_json` and `envoy_*_tpl`, in every spelling
     that a proxy reads. Source: Consul's documentation of escape-hatch overrides.
+
+    The `Path` of access logs counts too, because Envoy would append any text to that file. It counts without `Type` and
+    `Enabled`, which `proxy-defaults` can add later.
     """
     remaining = [document]
     while remaining:
@@ -146,5 +150,7 @@ def find_raw_settings(document: object) -> Iterator[tuple[str, object]]:
                 name = "".join(filter(str.isalnum, str(key).casefold()))
                 if value and name.startswith("envoy") and name.endswith(("json", "tpl")):
                     yield name, value
+                elif key == "AccessLogs" and isinstance(value, Mapping) and value.get("Path"):
+                    yield key, value["Path"]
                 elif key != "Meta":
                     remaining.append(value)

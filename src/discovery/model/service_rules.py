@@ -9,6 +9,7 @@ from typing import Final
 
 from .identifiers import join_host_port
 from .limits import MAX_PORT
+from .log_formats import find_format_mistakes
 from .records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstream, Weights
 
 CONNECT_PROXY: Final = "connect-proxy"
@@ -99,12 +100,14 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
 
 
 def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
-    """Yield the settings with which connections of the mesh would fail or reach another service.
+    """Yield the settings with which connections of the mesh would fail, reach another service, or not be logged.
 
     Release 0.3.0 has stored such services. So these rules apply only to new registrations, and never to an entry of the log.
     """
     if service.connect.native and not (service.port or service.ports or service.socket_path):
         yield "A service with Connect.Native needs a Port or a SocketPath"
+    if logs := service.proxy.access_logs:
+        yield from find_format_mistakes(logs.json_format, logs.text_format)
     if service.kind != CONNECT_PROXY:
         return
     if service.proxy.destination_service_name == "*":

@@ -110,8 +110,8 @@ class Mesh(ExitStack):
     def start_envoy(self, name: str, *flags: str, **environment: str) -> subprocess.Popen[bytes]:
         self.admin_ports[name] = new_port()
         flags += (f"-envoy-binary={find('envoy')}", f"-admin-bind={self.agent.address}:{self.admin_ports[name]}")
-        with self.agent.log_file.with_name(f"envoy-{name}.log").open("wb") as log:
-            command = self.command(*flags, "--", "--concurrency", "1")
+        with self.agent.log_file.with_name(f"envoy-{name}.log").open("ab") as log:
+            command = self.command(*flags, "--", "--concurrency", "1", "--file-flush-interval-msec", "100")
             process = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | environment)
         self.callback(self.enter_context(process).kill)
         return process

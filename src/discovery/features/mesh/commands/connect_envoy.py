@@ -24,6 +24,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
 from discovery.config.interfaces import list_interfaces
 from discovery.config.templates import expand_addresses
+from discovery.features.mesh.envoy.access_logs import build_access_log, build_file_log
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.features.mesh.envoy.inputs import INGRESS, MESH_GATEWAY
 from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusals
@@ -32,7 +33,7 @@ from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json, 
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
-from discovery.model.records import NodeService, Proxy
+from discovery.model.records import AccessLogs, NodeService, Proxy
 from discovery.model.service_rules import GATEWAYS
 
 from .sidecars import find_sidecar_id
@@ -89,6 +90,7 @@ def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
     agent_tls, admin_address = _build_agent_tls(args, client, grpc), parse_address(args.text("admin-bind"))
     registration = client.get(f"/v1/agent/service/{_find_proxy_id(args, client)}").json()
     service = msgspec.convert(registration, NodeService)
+    proxy = _read_proxy(args, client, service)
     return Bootstrap(
         proxy_id=service.id,
         service=service.proxy.destination_service_name or service.service,
@@ -97,11 +99,27 @@ def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
         agent_address=parse_address(grpc),
         agent_tls=agent_tls,
         admin_address=admin_address,
-        admin_log=args.text("admin-access-log-path"),
+        admin_logs=[build_file_log(args.text("admin-access-log-path")), *_build_admin_logs(args, proxy.access_logs)],
         prometheus_path=args.text("prometheus-scrape-path"),
-        config=_read_config(args, client, service),
+        config=_build_config(args, service, proxy),
         environment=_select_environment(client.endpoint.token),
     )
+
+
+def _build_admin_logs(args: Arguments, settings: AccessLogs | None) -> list[Json]:
+    """Return the log that `AccessLogs` requests, unless Envoy would refuse to start with it."""
+    if settings is None or not settings.enabled:
+        return []
+    try:
+        log = build_access_log(settings)
+        if not args.flag("bootstrap"):
+            # Envoy opens its standard streams by their paths too, which fails for a socket, such as that of the journal.
+            path = settings.path if settings.type == "file" else f"/dev/{settings.type or 'stdout'}"
+            os.close(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o644))
+    except (ValueError, OSError) as error:
+        print(f"Warning: Envoy will write no access logs, correct AccessLogs: {error}", file=sys.stderr)
+        return []
+    return [log]
 
 
 def _select_environment(token: str) -> dict[str, str]:
@@ -181,8 +199,8 @@ def _is_own_address(host: str) -> bool:
     return True
 
 
-def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
-    """Return `Proxy.Config` with the central configuration and the flags. Refuse a proxy that is not supported."""
+def _read_proxy(args: Arguments, client: Client, service: NodeService) -> Proxy:
+    """Return the settings of a proxy with the central configuration. Refuse a proxy that is not supported."""
     if refusal := find_kind_refusal(service.kind):
         raise CommandError(f"Cannot run Envoy for {service.id}: {refusal}")
     proxy = service.proxy
@@ -193,6 +211,11 @@ def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
             print(f"Warning: config entries not read, their settings for metrics may be missing: {error}", file=sys.stderr)
     if refusals := sorted(set(find_refusals(proxy, {}))):
         raise CommandError(f"Cannot run Envoy for {service.id}: {'; '.join(refusals)}")
+    return proxy
+
+
+def _build_config(args: Arguments, service: NodeService, proxy: Proxy) -> Json:
+    """Return `Proxy.Config` with the flags."""
     config = {name.lower(): value for name, value in (proxy.config or {}).items()}
     if port := args.number("envoy-ready-bind-port"):
         config["envoy_ready_bind_addr"] = join_host_port(args.text("envoy-ready-bind-address"), port)

@@ -13,6 +13,7 @@ from discovery.model.config_entries import WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.identifiers import fold
+from discovery.model.log_formats import find_format_mistakes
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
@@ -105,6 +106,8 @@ def _check_defaults(entry: ConfigEntry) -> _Problems:
 def _check_proxy_defaults(entry: ConfigEntry) -> _Problems:
     if isinstance((entry.get("Config") or {}).get("protocol"), list | dict):
         yield 'Config.protocol is a list or an object, expected a text such as "http"'
+    logs = entry.get("AccessLogs") or {}
+    yield from find_format_mistakes(logs.get("JSONFormat", ""), logs.get("TextFormat", ""))
 
 
 def _check_router(entry: ConfigEntry) -> _Problems:

@@ -13,7 +13,7 @@ from .clusters import build_static_cluster
 from .listeners import build_chain, build_http_manager, build_listener
 from .matchers import match_methods
 from .routes import build_route_table
-from .values import ALL_ADDRESSES, FROM_AGENT, LOOPBACK, Json, build_address, build_extension, format_duration, omit_unset, pack
+from .values import ALL_ADDRESSES, FROM_AGENT, LOOPBACK, Json, build_address, format_duration, omit_unset, pack
 
 _AGENT_CLUSTER: Final = "local_agent"
 _ADMIN_CLUSTER: Final = "self_admin"
@@ -40,7 +40,7 @@ class Bootstrap(NamedTuple):
     agent_address: Json
     agent_tls: Json | None
     admin_address: Json
-    admin_log: str
+    admin_logs: list[Json]
     prometheus_path: str
     config: Json
     environment: Mapping[str, str]
@@ -70,10 +70,10 @@ def build_bootstrap(inputs: Bootstrap) -> Json:
     config = inputs.config
     if config.get("envoy_bootstrap_json_tpl"):
         raise ValueError("envoy_bootstrap_json_tpl is not supported, remove it and edit the output of -bootstrap")
-    log = build_extension("access_loggers.file", "access_loggers.file.v3.FileAccessLog", path=inputs.admin_log)
+    paths = [{"safe_regex": {"regex": _ADMIN_PATHS}}]
     interval = config.get("envoy_stats_flush_interval")
     return omit_unset(
-        admin={"address": inputs.admin_address, "access_log": [log], "allow_paths": [{"safe_regex": {"regex": _ADMIN_PATHS}}]},
+        admin={"address": inputs.admin_address, "access_log": inputs.admin_logs, "allow_paths": paths},
         node={"id": inputs.proxy_id, "cluster": inputs.service, "metadata": {"namespace": "default", "partition": "default"}},
         layered_runtime={"layers": [{"name": "base", "static_layer": {"re2.max_program_size.error_level": 1048576}}]},
         static_resources=_build_static_resources(inputs),

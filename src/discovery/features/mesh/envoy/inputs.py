@@ -131,6 +131,8 @@ class Resources(msgspec.Struct):
     endpoints: dict[str, Json] = msgspec.field(default_factory=dict)
     secrets: dict[str, Json] = msgspec.field(default_factory=dict)
     listeners: dict[str, Json] = msgspec.field(default_factory=dict)
+    fallback_listeners: dict[str, Json] = msgspec.field(default_factory=dict)
+    """Listeners without their access logs, for a proxy that rejects those."""
     routes: dict[str, Json] = msgspec.field(default_factory=dict)
     problems: list[str] = msgspec.field(default_factory=list)
 

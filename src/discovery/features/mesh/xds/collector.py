@@ -12,6 +12,7 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.envoy import api_gateway, ingress
+from discovery.features.mesh.envoy.access_logs import add_access_logs
 from discovery.features.mesh.envoy.inputs import (
     API_GATEWAY,
     INGRESS,
@@ -44,7 +45,7 @@ from discovery.model.discovery_chain import ChainTarget
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
-from discovery.model.records import CONSUL_SERVICE, NodeService, Proxy, Upstream
+from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
 from discovery.state.chain_check import find_excess
 from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_services
 from discovery.tasks import Pauses
@@ -84,6 +85,7 @@ class Collector:
         self._access = access
         self._name = get_service_name(service)
         self._pauses = Pauses()
+        self._access_logs: AccessLogs | None = None
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
@@ -92,12 +94,14 @@ class Collector:
     async def collect(self, dns_domain: str) -> Build | None:
         """Return the function that builds the resources, or None while an input is unknown without which none must be sent."""
         if self._service.kind in (INGRESS, API_GATEWAY):
-            return await self._collect_ingress(dns_domain)
-        if self._service.kind == TERMINATING:
-            return await self._collect_terminating()
-        if self._service.kind == MESH_GATEWAY:
-            return await self._collect_mesh_gateway()
-        return await self._collect_sidecar()
+            build = await self._collect_ingress(dns_domain)
+        elif self._service.kind == TERMINATING:
+            build = await self._collect_terminating()
+        elif self._service.kind == MESH_GATEWAY:
+            build = await self._collect_mesh_gateway()
+        else:
+            build = await self._collect_sidecar()
+        return None if build is None else partial(_build_with_logs, build, self._access_logs)
 
     # --- All kinds ----------------------------------------------------------------------------------------------------
 
@@ -128,6 +132,7 @@ class Collector:
             return None
         # The agent's own merge is optional and may lag. A proxy must not start without a protection that these entries request.
         proxy, refusals = _merge(self._service, entries)
+        self._access_logs = proxy.access_logs
         self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(proxy)
         return Inputs(
             service=self._service,
@@ -423,6 +428,10 @@ class Collector:
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
         return partial(build_mesh_gateway, MeshGatewayInputs(common=common, endpoints=endpoints))
+
+
+def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
+    return add_access_logs(build(), settings)
 
 
 def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Proxy, list[str]]:

@@ -11,6 +11,8 @@ import envoy.config.cluster.v3.cluster_pb2
 import envoy.config.endpoint.v3.endpoint_pb2
 import envoy.config.listener.v3.listener_pb2
 import envoy.config.route.v3.route_pb2
+import envoy.extensions.access_loggers.file.v3.file_pb2
+import envoy.extensions.access_loggers.stream.v3.stream_pb2
 import envoy.extensions.clusters.aggregate.v3.cluster_pb2
 import envoy.extensions.filters.http.rbac.v3.rbac_pb2
 import envoy.extensions.filters.http.router.v3.router_pb2
@@ -61,6 +63,8 @@ class Resource(NamedTuple):
     version: str
     data: bytes
     needs: tuple[str, ...] = ()
+    fallback: "Resource | None" = None
+    """Version for a proxy that rejects this one."""
 
 
 Snapshot: TypeAlias = Mapping[str, Mapping[str, Resource]]
@@ -184,7 +188,8 @@ def measure_names(names: Collection[str]) -> int:
 
 def measure_snapshot(snapshot: Snapshot) -> int:
     """Return the estimated bytes of encoded resources."""
-    return sum(2 * len(resource.data) + _RESOURCE_BYTES for group in snapshot.values() for resource in group.values())
+    versions = (each for group in snapshot.values() for resource in group.values() for each in (resource, resource.fallback))
+    return sum(2 * len(each.data) + _RESOURCE_BYTES for each in versions if each)
 
 
 def encode_response(response: Response) -> bytes:
@@ -201,7 +206,11 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
     for kind, group in zip(TYPES, groups, strict=True):
         for name, content in group.items():
             try:
-                snapshot[kind][name] = encode_resource(kind, content, previous.get(kind, {}).get(name))
+                old = previous.get(kind, {}).get(name)
+                resource = encode_resource(kind, content, old)
+                if kind == LISTENERS and resource is not old and name in resources.fallback_listeners:
+                    resource = resource._replace(fallback=encode_resource(kind, resources.fallback_listeners[name]))
+                snapshot[kind][name] = resource
             except ParseError as error:
                 resources.problems.append(f"{name} is not sent, correct its settings: {error}")
                 if kind == ROUTES:

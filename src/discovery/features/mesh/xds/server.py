@@ -203,8 +203,11 @@ class _Session:
     def _log_rejection(self, request: Request) -> None:
         # Envoy's error may quote the resource.
         error = "see the log of the proxy" if request.type == SECRETS else str(request.error)[:2000]
+        has_logs = request.type == LISTENERS and any(each.fallback for each in self._snapshot.get(LISTENERS, {}).values())
         _limited_log.error(
-            "proxy rejected its configuration, the affected traffic is refused",
+            "proxy rejected its configuration, the listener is sent without access logs, and closed if that fails too"
+            if has_logs
+            else "proxy rejected its configuration, the affected traffic is refused",
             proxy=self._service.id,
             type=request.type[:100],
             error=error,

@@ -46,6 +46,8 @@ class _Subscription:
         self.has_response = False
         self.last_response: Response | None = None
         self.rejected: dict[str, Resource] = {}
+        self.replaced: dict[str, Resource] = {}
+        """Rejected resources that have a fallback, which the proxy gets instead."""
         self.suspects: set[str] = set()
         """Resources of a rejected response. Each is sent again alone, because the error does not identify the invalid one."""
 
@@ -54,12 +56,19 @@ class _Subscription:
             return
         # The proxy may have applied no part of the response.
         self.versions |= dict.fromkeys(response.removed, "")
-        if len(response.resources) == 1:
-            # The rejection of a closed route table must not replace that of the table for which it stands.
-            self.rejected = {**response.resources, **self.rejected}
-        else:
+        if len(response.resources) > 1:
             self.suspects.update(response.resources)
             self.versions |= dict.fromkeys(response.resources, "")
+        elif all(each.fallback for each in response.resources.values()):
+            self.replaced |= response.resources
+        else:
+            # The rejection of a closed route table must not replace that of the table for which it stands.
+            self.rejected = {**response.resources, **self.rejected}
+
+    def apply_fallbacks(self, resources: Mapping[str, Resource]) -> Mapping[str, Resource]:
+        """Return the resources with the fallback of each rejected one, until that one changes."""
+        self.replaced = {name: old for name, old in self.replaced.items() if resources.get(name) == old}
+        return {**resources, **{name: old.fallback for name, old in self.replaced.items() if old.fallback}}
 
     def list_names(self) -> set[str]:
         """Return all names that this object keeps."""
@@ -107,7 +116,8 @@ class Subscriptions:
 
     def take_responses(self, snapshot: Snapshot, *, is_complete: bool) -> Iterator[Response]:
         """Yield the responses that are due, and record them as sent. An incomplete snapshot removes no upstream."""
-        snapshot = self._close_rejected(snapshot)
+        listeners = self._by_type[LISTENERS].apply_fallbacks(snapshot[LISTENERS])
+        snapshot = self._close_rejected({**snapshot, LISTENERS: listeners})
         for kind in TYPES:
             subscription = self._by_type[kind]
             if subscription.pending_nonce or not subscription.names:
