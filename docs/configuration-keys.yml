@@ -48,6 +48,8 @@ Addresses and ports:
   ports.server: Port of a server for Raft and for requests of other agents.
   ports.sidecar_min_port: Lowest port that the agent assigns to a sidecar service.
   ports.sidecar_max_port: Highest port that the agent assigns to a sidecar service.
+  ports.expose_min_port: Lowest port at which a sidecar [exposes a check](envoy.md#checks-through-the-sidecar).
+  ports.expose_max_port: Highest port at which a sidecar exposes a check.
 
 Joining and leaving:
   retry_join: Agents to join, or [cloud queries](cloud-join.md) for them. The agent retries whenever it [lacks servers](joining.md).

@@ -60,6 +60,8 @@ class Ports(Section, frozen=True, kw_only=True):
     sql: Annotated[int, Needs("sql")] = -1
     sidecar_min_port: int = 21000
     sidecar_max_port: int = 21255
+    expose_min_port: int = 21500
+    expose_max_port: int = 21755
 
 
 class ListenAddresses(Section, frozen=True, kw_only=True):

@@ -62,7 +62,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         protocol
         telemetry.certificate.critical_threshold_days telemetry.certificate.warning_threshold_days
         telemetry.certificate.info_threshold_days
-        ports.proxy_min_port ports.proxy_max_port ports.expose_min_port ports.expose_max_port
+        ports.proxy_min_port ports.proxy_max_port
         http_config.max_header_bytes cache.entry_fetch_max_burst raft_logstore.wal.segment_size_mb
     """,
     ValueType.FLOAT: """

@@ -54,6 +54,7 @@ _RENAMED: Final = """
     DNSServiceTTL=dns_config.service_ttl DNSUDPAnswerLimit=dns_config.udp_answer_limit DNSUseCache=dns_config.use_cache
     DisableHTTPUnprintableCharFilter=disable_http_unprintable_char_filter DisableHostNodeID=disable_host_node_id
     EnableAgentTLSForChecks=enable_agent_tls_for_checks EnableRemoteScriptChecks=enable_script_checks EncryptKey=encrypt
+    ExposeMaxPort=ports.expose_max_port ExposeMinPort=ports.expose_min_port
     GRPCPort=ports.grpc GRPCTLSPort=ports.grpc_tls HTTPBlockEndpoints=http_config.block_endpoints
     HTTPMaxConnsPerClient=limits.http_max_conns_per_client HTTPPort=ports.http HTTPResponseHeaders=http_config.response_headers
     HTTPSHandshakeTimeout=limits.https_handshake_timeout HTTPSPort=ports.https HTTPUseCache=http_config.use_cache

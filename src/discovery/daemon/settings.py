@@ -306,6 +306,8 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
         tokens=tokens,
         sidecar_min_port=options.ports.sidecar_min_port,
         sidecar_max_port=options.ports.sidecar_max_port,
+        expose_min_port=options.ports.expose_min_port,
+        expose_max_port=options.ports.expose_max_port,
     )
 
 

@@ -95,7 +95,14 @@ class SavedDefaults(Record, frozen=True, kw_only=True):
     entry: dict[str, Any] = always(new_dict)
 
 
-T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults)
+class SavedPort(Record, frozen=True, kw_only=True):
+    """Port at which a proxy exposes a check."""
+
+    check_id: str = always(str)
+    port: int = always(int)
+
+
+T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedTags, SavedDefaults, SavedPort)
 
 
 class RegistrationStore:
@@ -107,6 +114,7 @@ class RegistrationStore:
         self.checks: Folder[SavedCheck] = Folder(data_dir and data_dir / "checks", SavedCheck)
         self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState)
         self.heartbeats: Folder[SavedHeartbeat] = Folder(data_dir and data_dir / "checks" / "alive", SavedHeartbeat)
+        self.ports: Folder[SavedPort] = Folder(data_dir and data_dir / "checks" / "ports", SavedPort)
         self.drains: Folder[SavedDrain] = Folder(data_dir and data_dir / "services" / "draining", SavedDrain)
         self.tags: Folder[SavedTags] = Folder(data_dir and data_dir / "services" / "tags", SavedTags)
         self._consul_defaults = data_dir and data_dir / "services" / "configs"

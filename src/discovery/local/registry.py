@@ -66,7 +66,7 @@ class Registry:
         self.services[service.id] = entry
         self.api_services[service.id] = service_to_api(service, self._datacenter)
         if previous is None or previous.service != service:
-            self._notify_definition_changed(service.id)
+            self.notify_definition_changed(service.id)
             self._rename_checks(service)
         self._notify(service.id, Change())
 
@@ -81,7 +81,7 @@ class Registry:
     def remove_service(self, service_id: str) -> None:
         del self.services[service_id]
         del self.api_services[service_id]
-        self._notify_definition_changed(service_id)
+        self.notify_definition_changed(service_id)
         self._notify(service_id, Change())
 
     def put_check(self, entry: CheckEntry, now: float) -> None:
@@ -112,6 +112,13 @@ class Registry:
         elif previous.status != CRITICAL:
             entry.critical_since = now
         self._notify(previous.service_id, Change(previous.check_id, output_only=had_result and previous.status == status))
+
+    def set_exposed_port(self, check_id: str, port: int) -> None:
+        """Set the `ExposedPort` of a check. Ignore an unknown one."""
+        entry = self.checks.get(check_id)
+        if entry is not None and entry.check.exposed_port != port:
+            entry.check = msgspec.structs.replace(entry.check, exposed_port=port)
+            self._notify(entry.check.service_id, Change())
 
     def remove_check(self, check_id: str) -> None:
         check = self.checks.pop(check_id).check
@@ -155,7 +162,7 @@ class Registry:
             if not waiters and self._definition_waiters.get(service_id) is waiters:
                 del self._definition_waiters[service_id]
 
-    def _notify_definition_changed(self, service_id: str) -> None:
+    def notify_definition_changed(self, service_id: str) -> None:
         for waiter in self._definition_waiters.pop(service_id, []):
             if not waiter.done():
                 waiter.set_result(None)

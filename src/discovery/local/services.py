@@ -28,6 +28,7 @@ from discovery.model.records import (
     NODE_MAINTENANCE,
     PASSING,
     SERVICE_MAINTENANCE_PREFIX,
+    ExposePath,
     HealthCheck,
     NodeService,
     is_reserved,
@@ -57,6 +58,7 @@ from .definitions import (
 from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
+from .exposed_checks import ExposedChecks
 from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names
 from .registration import (
     DUPLICATE_PREFIX,
@@ -111,6 +113,7 @@ class LocalState:
         self._states = CheckStates(self._store, wall_clock)
         self._http = HttpClient()
         self._registry = Registry(settings.datacenter)
+        self._exposed = ExposedChecks(self._registry, self._store.ports, lambda: self._settings)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self.tag_overrides = TagOverrides(self._store.tags)
         self.switches: FoldedDict[tuple[bool, str]] = FoldedDict()
@@ -120,7 +123,7 @@ class LocalState:
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
         self._data_dir = data_dir
-        self._has_central_config = settings.enable_central_service_config
+        self.has_central_config = settings.enable_central_service_config
         self._central_config: CentralConfig | None = None
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
@@ -140,6 +143,7 @@ class LocalState:
                 self._restore_default_checks(entry.as_registered)
         self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
+        self._exposed.finish_start()
         self.tag_overrides.finish_start(self._registry.services)
         self._states.save_heartbeat()
         self._tasks.spawn(keep_running(self._states.save_heartbeats_forever))
@@ -196,8 +200,12 @@ class LocalState:
         entry = self._registry.services.get(service_id)
         return None if entry is None else entry.as_registered.service
 
+    def list_exposed_checks(self, proxy_id: str) -> list[ExposePath]:
+        """Return the listeners that a proxy needs for `Expose.Checks`."""
+        return self._exposed.list_paths(proxy_id)
+
     async def wait_for_service_change(self, service_id: str) -> None:
-        """Return when the definition of the service has changed or was removed."""
+        """Return when the service was removed, or its definition or the checks that it exposes have changed."""
         await self._registry.wait_for_definition_change(service_id)
 
     # --- Services ----------------------------------------------------------------------------------------------------
@@ -258,10 +266,15 @@ class LocalState:
         if present is not None and present.service.id != entry.service.id:
             self._store.services.remove(present.service.id)
             self._release_central_config(present.service.id)
+        self._activate(entry)
+
+    def _activate(self, entry: ServiceEntry) -> None:
+        """Make a registration the current one of its service, together with the central configuration."""
         self._registry.put_service(self._merge_central_config(entry))
+        self._exposed.update(entry.service.id)
 
     def _merge_central_config(self, entry: ServiceEntry) -> ServiceEntry:
-        if not (self._has_central_config and is_proxy(entry.service)):
+        if not (self.has_central_config and is_proxy(entry.service)):
             self._release_central_config(entry.service.id)
             return entry
         if self._central_config is None:
@@ -272,7 +285,7 @@ class LocalState:
         return self._central_config.merge(entry)
 
     def _merge_again(self, service_id: str) -> None:
-        self._registry.put_service(self._merge_central_config(self._registry.services[service_id].as_registered))
+        self._activate(self._registry.services[service_id].as_registered)
 
     def _release_central_config(self, service_id: str) -> None:
         if self._central_config is not None:
@@ -309,6 +322,7 @@ class LocalState:
         for check_id in list(self._registry.check_ids_of(service_id)):
             self.remove_check(check_id)
         self._registry.remove_service(service_id)
+        self._exposed.update(service_id)
         self._release_central_config(service_id)
         if sidecars := self.list_sidecars(service_id):
             self.remove_service(sidecars[0].id)
@@ -456,6 +470,7 @@ class LocalState:
             http=self._http,
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,
+            reroute=self._exposed.reroute,
         )
 
     def _store_check(self, entry: CheckEntry) -> None:
@@ -471,6 +486,9 @@ class LocalState:
             if (previous.check.check_id, previous.check.service_id) != (check_id, entry.check.service_id):
                 self._states.remove(previous.check.check_id)
         self._registry.put_check(entry, asyncio.get_running_loop().time())
+        if previous is not None and previous.check.service_id != entry.check.service_id:
+            self._exposed.update(previous.check.service_id)
+        self._exposed.update(entry.check.service_id)
         if entry.runner is not None:
             entry.runner.start()
 
@@ -508,6 +526,7 @@ class LocalState:
         self._store.checks.remove(check_id)
         self._states.remove(check_id)
         self._registry.remove_check(check_id)
+        self._exposed.update(entry.check.service_id)
 
     def _find_check(self, check_id: str) -> CheckEntry | None:
         """Return the check that a caller wants to change. Raises `InvalidRequest` if the caller means a renamed duplicate."""
@@ -623,7 +642,7 @@ class LocalState:
         if present is None:
             service, source = normalize_service(saved.service), saved.source or REMOTE
             entry = ServiceEntry(service, saved.token, source, saved.locally_registered_as_sidecar)
-            self._registry.put_service(self._merge_central_config(entry))
+            self._activate(entry)
             if saved.refused:
                 self._refused[service_id] = None
             return True

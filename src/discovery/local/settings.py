@@ -26,3 +26,5 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tokens: TokenSlots = msgspec.field(default_factory=TokenSlots)
     sidecar_min_port: int = 21000
     sidecar_max_port: int = 21255
+    expose_min_port: int = 21500
+    expose_max_port: int = 21755

@@ -39,7 +39,7 @@ class Hosts(ExitStack):
         for host, name, address in ((POD, "pod", POD_V6), (OUTSIDE, "outside", OUTSIDE_V6)):
             hosts.configure(host, f"address add {address}/64 dev eth0 nodad")
             hosts.configure(host, "route add default dev eth0")
-            for port in (22, 53, 8080, 8600, 9102, 15001, 15002, 20000, 21000, 21500):
+            for port in (22, 53, 8080, 8600, 9102, 15001, 15002, 20000, 21000, 21500, 21501):
                 with moved_into(hosts.path(host)), as_user(PROXY if port >= 15001 else APPLICATION):
                     listener = socket.socket(socket.AF_INET6)
                 self.enter_context(listener).bind(("::", port))
@@ -196,15 +196,18 @@ def test_proxy_id_selects_the_ports_with_central_defaults(
         metrics = {"envoy_prometheus_bind_addr": "0.0.0.0:9102", "envoy_stats_bind_addr": "127.0.0.1:8080"}
         mesh.write("proxy-defaults", "global", Mode="transparent", Config=metrics)
         mesh.write("service-defaults", "web", TransparentProxy={"OutboundListenerPort": 15002})
-        exposed = {"Paths": [{"Path": "/health", "LocalPathPort": 8080, "ListenerPort": 21500}]}
+        exposed = {"Paths": [{"Path": "/health", "LocalPathPort": 8080, "ListenerPort": 21500}], "Checks": True}
         mesh.add_service("web", Config={"bind_port": "21000"}, Expose=exposed)
+        mesh.api("PUT", "agent/check/register", {"Name": "up", "ServiceID": "web", "HTTP": "http://[::1]:80", "Interval": "1h"})
         until(lambda: mesh.api("GET", "catalog/service/web-sidecar-proxy"), "the sidecar to be in the catalog")
+        until(lambda: mesh.api("GET", "health/checks/web"), "the check to be in the catalog")
         flags = [f"-http-addr={agent.address}:{HTTP_PORT}", f"-token={mesh.create_token('web')}"]
         for source in ([], ["-node-name=node"]):
             hosts.nft("flush ruleset")
             hosts.redirect(*flags, "-proxy-id=web-sidecar-proxy", *source)
             assert hosts.reach(POD, OUTSIDE_V4, 80) == "pod:15002"
             assert [hosts.reach(OUTSIDE, POD_V4, port) for port in (8080, 9102, 21500)] == ["pod:21000", "pod:9102", "pod:21500"]
+            assert hosts.reach(OUTSIDE, POD_V4, 21501) == "pod:21501"
 
         rules = hosts.nft("list ruleset")
         for config, arguments, error in (

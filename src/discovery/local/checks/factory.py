@@ -58,6 +58,23 @@ class CheckEnvironment(msgspec.Struct):
     spawn: Spawn
     may_read_locally: Callable[[], bool] = lambda: True
     """Returns whether an alias may read its service on this agent. Otherwise it reads the catalog with its own token."""
+    reroute: Callable[[CheckSpec], CheckSpec] = lambda spec: spec
+    """Returns a definition with its current target, which is a proxy while that exposes the check."""
+
+
+class _ReroutedProbe:
+    """Probe that follows `reroute`. A new route changes neither the status of its check nor the schedule."""
+
+    def __init__(self, spec: CheckSpec, environment: CheckEnvironment) -> None:
+        """Raise `RequestFailed` as `create_probe` does."""
+        self._spec = self._routed = spec
+        self._environment = environment
+        self._probe = create_probe(spec, environment)
+
+    async def run(self) -> Result:
+        if (routed := self._environment.reroute(self._spec)) != self._routed:
+            self._routed, self._probe = routed, create_probe(routed, self._environment)
+        return await self._probe.run()
 
 
 class _LateProbe:
@@ -101,7 +118,7 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
         return TtlCheck(spec.ttl.seconds, limit, publish, output)
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
-    probe = create_probe(spec, environment)
+    probe = _ReroutedProbe(spec, environment) if check_type in ("http", "grpc") else create_probe(spec, environment)
     if (module := _LIBRARY_MODULES.get(check_type)) and not is_loaded(module):
         environment.spawn(_load_early(module))
     is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay

@@ -16,11 +16,12 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from envoy.config.listener.v3.listener_pb2 import Listener
 from grpc import insecure_channel
 
 from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
-from discovery.features.mesh.xds.messages import SECRETS
+from discovery.features.mesh.xds.messages import LISTENERS, SECRETS
 from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.test_grpc import NO_PROXY, is_serving
 from tests.cluster.test_tls_agents import files
@@ -293,6 +294,29 @@ def test_grpc_service_works_with_central_limits(mesh: Mesh) -> None:
     with insecure_channel(f"{mesh.agent.address}:{GRPC}", [NO_PROXY]) as channel:
         assert is_serving(channel)
     assert "max_connections::77" in mesh.get(mesh.admin_ports["web"], "/clusters")
+
+
+@pytest.mark.effect_of("proxy/Expose.Checks")
+def test_checks_run_through_the_listeners_of_the_sidecar(mesh: Mesh) -> None:
+    mesh.add_service("hidden", LocalServiceAddress=mesh.agent.address, Expose={"Checks": True})
+    # Nothing listens at these targets. Only the sidecar knows the address of the service, which is the agent.
+    for name, target in {"HTTP": "http://127.0.0.1:8500/v1/status/leader?stale", "GRPC": "127.0.0.1:8502"}.items():
+        mesh.api("PUT", "agent/check/register", {"Name": name, "ServiceID": "hidden", name: target, "Interval": "1s"})
+    mesh.start_envoy("hidden", "-sidecar-for=hidden", f"-token={mesh.create_token('hidden')}")
+    until(
+        lambda: [check["Status"] for check in mesh.api("GET", "health/checks/hidden")] == ["passing"] * 2, "both checks to pass"
+    )
+    port = mesh.api("GET", "agent/checks")["HTTP"]["ExposedPort"]
+    assert mesh.get(port, "/v1/status/peers") == "404"
+    with subscribe(mesh.agent, "hidden-sidecar-proxy", LISTENERS, mesh.create_token("hidden")) as (_, responses):
+        (listener,) = (each.resource.value for each in next(responses).resources if each.name.endswith(f":{port}"))
+    (chain,) = Listener.FromString(listener).filter_chains
+    sources = {(each.address_prefix, each.prefix_len.value) for each in chain.filter_chain_match.source_prefix_ranges}
+    assert sources == {("127.0.0.0", 8), (mesh.agent.address, 32)}
+
+    mesh.api("PUT", "agent/check/deregister/HTTP")
+    until(lambda: f":{port}" not in mesh.get(mesh.admin_ports["hidden"], "/listeners"), "the listener to close")
+    mesh.api("PUT", "agent/service/deregister/hidden")
 
 
 def test_ingress_gateway_serves_tcp_http_and_tls(mesh: Mesh) -> None:

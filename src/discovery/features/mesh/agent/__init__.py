@@ -41,6 +41,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             local=agent.local,
             identities=agent.mode.identities,
             access=agent.access,
+            advertise_address=options.advertise_addr,
             dns=lambda: reads.DnsRules(
                 options.domain.strip("."), agent.options.dns_config.only_passing, options.translate_wan_addrs
             ),

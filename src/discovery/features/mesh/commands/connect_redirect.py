@@ -42,7 +42,9 @@ def _run(args: Arguments) -> None:
         try:
             with error_context(f"Failed to read the proxy {proxy_id}"):
                 service = _read_service(client, proxy_id, args.text("node-name"))
-                settings = _add_registration(settings, service, read_merged_proxy(client, service))
+                proxy = read_merged_proxy(client, service)
+                check_ports = _read_check_ports(client, proxy, args.text("node-name")) if proxy.expose.checks else []
+                settings = _add_registration(settings, service, proxy, check_ports)
         except ValueError as error:
             raise CommandError(f"Cannot redirect traffic to {proxy_id}: {error}") from None
     _apply(build_script(settings), args.text("netns"))
@@ -119,11 +121,18 @@ def _read_service(client: Client, proxy_id: str, node: str) -> NodeService:
     return msgspec.convert(found, NodeService)
 
 
-def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy) -> Redirection:
+def _read_check_ports(client: Client, proxy: Proxy, node: str) -> list[int]:
+    """Return the ports at which a sidecar exposes the checks of its service."""
+    checks = client.get(f"/v1/health/node/{node}").json() if node else client.get("/v1/agent/checks").json().values()
+    own = [check for check in checks if fold(check["ServiceID"]) == fold(proxy.destination_service_id)]
+    return [check["ExposedPort"] for check in own if check.get("ExposedPort")]
+
+
+def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy, check_ports: list[int]) -> Redirection:
     """Return the settings with the ports at which Envoy listens. Raises `ValueError`."""
     if proxy.mode != "transparent":
         print(f'Warning: outgoing connections fail until the Mode of {service.id} is "transparent"', file=sys.stderr)
-    listeners = [path.listener_port for path in proxy.expose.paths or ()]
+    listeners = [*(path.listener_port for path in proxy.expose.paths or ()), *check_ports]
     for name in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr", "envoy_ready_bind_addr"):
         if (address := str(get_setting(proxy.config, name) or "")) and not address.startswith("unix://"):
             host, port = split_address(address, ALL_ADDRESSES)

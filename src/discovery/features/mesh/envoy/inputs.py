@@ -1,12 +1,13 @@
 """Data from which the resources of a proxy are built."""
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from discovery.features.mesh.schema import CaRoots, Intention, IssuedCertificate
 from discovery.model.discovery_chain import Chain
-from discovery.model.records import NodeService, Proxy, Upstream
+from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json
 
@@ -83,6 +84,13 @@ class TransparentUpstream(NamedTuple):
     instances: list[Endpoint]
 
 
+class CheckPaths(NamedTuple):
+    """Listeners for `Expose.Checks`, and the address from which the agent runs the checks."""
+
+    paths: Sequence[ExposePath] = ()
+    agent_address: str = ""
+
+
 class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):
     """`transparent` is None if the proxy is not transparent, or if its upstreams are not known yet."""
 
@@ -90,6 +98,7 @@ class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):
     inbound: Inbound
     upstreams: list[tuple[Upstream, Destination]]
     transparent: list[TransparentUpstream] | None = None
+    checks: CheckPaths = CheckPaths()
 
 
 class LinkedService(NamedTuple):

@@ -46,6 +46,8 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
         resources.add(build_outbound(common, inputs.transparent))
     for path in common.proxy.expose.paths or ():
         resources.add(_build_exposed_path(common, path))
+    for path in inputs.checks.paths:
+        resources.add(_build_exposed_path(common, path, _match_agent(common, inputs.checks.agent_address)))
     return resources
 
 
@@ -132,14 +134,24 @@ def _build_inbound_http(mesh: Json, config: Json | None, name: str) -> Json:
     )
 
 
-def _build_exposed_path(inputs: Inputs, path: ExposePath) -> Resources:
-    """Return a listener without TLS for one path of the service."""
+def _match_agent(inputs: Inputs, agent_address: str) -> Json:
+    """Return the condition for connections from the agent or from loopback."""
+    lengths = {"127.0.0.0": 8, agent_address: 128 if ":" in agent_address else 32}
+    # On a machine without IPv6, Envoy rejects a listener that names such an address.
+    if ":" in _get_bind_address(inputs):
+        lengths["::1"] = 128
+    return {"source_prefix_ranges": [{"address_prefix": address, "prefix_len": length} for address, length in lengths.items()]}
+
+
+def _build_exposed_path(inputs: Inputs, path: ExposePath, sources: Json | None = None) -> Resources:
+    """Return a listener without TLS for one path of the service. It closes the connections that do not match `sources`."""
     name = f"exposed_path_{path.listener_port}"
     local = build_address(inputs.proxy.local_service_address or LOOPBACK, path.local_path_port)
     address = build_address(_get_bind_address(inputs), path.listener_port)
+    chain = build_chain([build_http_manager(name, name)]) | omit_unset(filter_chain_match=sources)
     return Resources(
         clusters={name: build_static_cluster(name, local, path.protocol)},
-        listeners=build_listener(name, address, [build_chain([build_http_manager(name, name)])], traffic_direction="INBOUND"),
+        listeners=build_listener(name, address, [chain], traffic_direction="INBOUND"),
         routes={name: build_route_table(name, [{"match": {"path": path.path}, "route": {"cluster": name}}])},
     )
 

@@ -19,6 +19,7 @@ from discovery.features.mesh.envoy.inputs import (
     MESH_GATEWAY,
     SIDECAR,
     TERMINATING,
+    CheckPaths,
     Destination,
     Endpoint,
     Inbound,
@@ -91,8 +92,11 @@ class Collector:
         self.is_complete = True
         self.problems: list[str] = []
 
-    async def collect(self, dns_domain: str) -> Build | None:
-        """Return the function that builds the resources, or None while an input is unknown without which none must be sent."""
+    async def collect(self, dns_domain: str, checks: CheckPaths | None) -> Build | None:
+        """Return the function that builds the resources, or None while an input is unknown without which none must be sent.
+
+        `checks` is None if the agent cannot know whether the proxy exposes them, because it does not read the defaults.
+        """
         if self._service.kind in (INGRESS, API_GATEWAY):
             build = await self._collect_ingress(dns_domain)
         elif self._service.kind == TERMINATING:
@@ -100,7 +104,7 @@ class Collector:
         elif self._service.kind == MESH_GATEWAY:
             build = await self._collect_mesh_gateway()
         else:
-            build = await self._collect_sidecar()
+            build = await self._collect_sidecar(checks)
         return None if build is None else partial(_build_with_logs, build, self._access_logs)
 
     # --- All kinds ----------------------------------------------------------------------------------------------------
@@ -166,7 +170,7 @@ class Collector:
 
     # --- Sidecars -----------------------------------------------------------------------------------------------------
 
-    async def _collect_sidecar(self) -> Build | None:
+    async def _collect_sidecar(self, checks: CheckPaths | None) -> Build | None:
         query = self._watch(reads.read_intentions, self._caller, self._name)
         intentions = Intentions([]) if query.is_refused else query.value
         common = self._collect_common(())
@@ -185,7 +189,14 @@ class Collector:
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: it needs a LocalBindPort")
         upstreams = await self._collect_upstreams(explicit, common)
         transparent = await self._collect_transparent(common, intentions) if is_transparent else None
-        return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=upstreams, transparent=transparent))
+        if common.proxy.expose.checks and not common.proxy.destination_service_id:
+            self.problems.append("Expose.Checks has no effect, set DestinationServiceID")
+        elif common.proxy.expose.checks and checks is None:
+            self.problems.append("Expose.Checks of the defaults has no effect, set enable_central_service_config on the agent")
+        inputs = SidecarInputs(
+            common=common, inbound=inbound, upstreams=upstreams, transparent=transparent, checks=checks or CheckPaths()
+        )
+        return partial(build_sidecar, inputs)
 
     async def _collect_transparent(self, common: Inputs, intentions: Intentions) -> list[TransparentUpstream] | None:
         """Return the services that the intentions allow, or None while one is unknown: the listener would interrupt it."""

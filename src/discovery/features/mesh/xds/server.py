@@ -17,7 +17,7 @@ from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Resources
+from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, CheckPaths, Resources
 from discovery.features.mesh.envoy.support import find_kind_refusal
 from discovery.local.services import LocalState
 from discovery.model.errors import DiscoveryError
@@ -70,6 +70,7 @@ class XdsServer(NamedTuple):
     local: LocalState
     identities: Identities
     access: AccessOptions
+    advertise_address: str
     dns: Callable[[], DnsRules]
     is_leaving: Callable[[], bool]
     queries: SharedQueries
@@ -254,7 +255,7 @@ class _Session:
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
         collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
-        build = await collector.collect(self._server.dns().domain)
+        build = await collector.collect(self._server.dns().domain, self._find_checks())
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
@@ -266,6 +267,12 @@ class _Session:
         for problem in sorted(problems - self._problems):
             _log.warning("proxy is not fully configured", extra=fields(proxy=self._service.id, reason=problem))
         self._problems = problems
+
+    def _find_checks(self) -> CheckPaths | None:
+        local = self._server.local
+        if not (local.has_central_config or self._service.proxy.expose.checks):
+            return None
+        return CheckPaths(local.list_exposed_checks(self._service.id), self._server.advertise_address)
 
     def _is_loading(self, collector: Collector) -> bool:
         return self._queries.is_loading() or (self._has_one_listener and not collector.is_complete)
