@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -163,6 +164,15 @@ def test_pitfall_certificate_expiry_is_visible_in_metrics(mesh: Mesh) -> None:
     assert mesh.get(METRICS, "/config_dump") == "404"
 
 
+def test_metrics_of_a_cluster_have_the_labels_of_its_target(mesh: Mesh) -> None:
+    domain = mesh.api("GET", "connect/ca/roots")["TrustDomain"].removesuffix(".consul")
+    lines = [line for line in mesh.get(METRICS, "/metrics").splitlines() if line.startswith("envoy_cluster_upstream_cx_total{")]
+    line = next(line for line in lines if 'consul_destination_target="v1.api.default.dc1"' in line)
+    expected = {"full_target": f"v1.api.default.dc1.internal.{domain}", "partition": "", "service": "api", "datacenter": "dc1"}
+    for label, value in expected.items():
+        assert f'consul_destination_{label}="{value}"' in line
+
+
 def test_pitfall_verify_incoming_does_not_apply_to_the_grpc_port(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     settings = f"-hcl={files(authority, authority.issue('agent', 'server.dc1.consul'))} verify_incoming = true"
@@ -293,6 +303,8 @@ def test_grpc_service_works_with_central_limits(mesh: Mesh) -> None:
     until(lambda: mesh.read_stat("web", "cluster.rpc.*membership_healthy"), "the endpoint")
     with insecure_channel(f"{mesh.agent.address}:{GRPC}", [NO_PROXY]) as channel:
         assert is_serving(channel)
+    for proxy, cluster in (("web", "rpc"), ("rpc", "local_app")):
+        until(partial(mesh.read_stat, proxy, f"cluster.{cluster}.*grpc.grpc.health.v1.Health.Check.0"), "the count of the method")
     assert "max_connections::77" in mesh.get(mesh.admin_ports["web"], "/clusters")
 
 

@@ -149,7 +149,8 @@ def _add_chain(
     header_limit = min(filter(None, (listener.get("MaxRequestHeadersKB") for listener in listeners)), default=None)
     # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
     fields = {"use_remote_address": True, "max_request_headers_kb": header_limit, **build_normalization(inputs.common.mesh)}
-    return build_chain([build_http_manager(f"ingress_upstream_{port}", table, **fields)], tls, server_name)
+    is_grpc = any(listener["Protocol"] == "grpc" for listener in listeners)
+    return build_chain([build_http_manager(f"ingress_upstream_{port}", table, is_grpc=is_grpc, **fields)], tls, server_name)
 
 
 def _get_server_name(listener: Json) -> str:

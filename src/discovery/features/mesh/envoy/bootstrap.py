@@ -23,10 +23,14 @@ _ADMIN_PATHS: Final = r"/(ready|stats|stats/prometheus|clusters|listeners|certs|
 No address could protect the others. The owner of any service chooses where its checks, its sidecar and its terminating gateway
 connect, and can name that address in many ways, also by a host name or a socket file.
 """
-_CLUSTER_NAME: Final = (
-    r"^cluster\.((?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}"
-    r"\.{datacenter}\.{routing_type}\.{trust_domain}\.consul\.)"
-)
+_CLUSTER_NAME: Final = r"^cluster\.({full_target}\.consul\.)"
+_NAME_PARTS: Final = {
+    "full_target": r"{target}\.{routing_type}\.{trust_domain}",
+    "target": r"(?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}\.{partition}{datacenter}",
+    # The name omits the default partition, so its label is empty, as in Consul.
+    "partition": "",
+}
+"""Patterns of the labels of a cluster that are not one part of its name."""
 _LISTENER_NAME: Final = r"^(?:tcp|http)\.upstream\.({service}\.{namespace}\.{partition}\.{datacenter}\.)"
 
 
@@ -147,12 +151,20 @@ def _build_stats_config(inputs: Bootstrap) -> Json:
         name, _, value = str(tag).partition("=")
         fixed[name] = value or "1"
     tags = [{"tag_name": name, "fixed_value": value} for name, value in fixed.items()]
-    tags += [*_extract_tags("consul.destination", _CLUSTER_NAME), *_extract_tags("consul.upstream", _LISTENER_NAME)]
+    tags += [
+        *_extract_tags("consul.destination", _CLUSTER_NAME, _NAME_PARTS),
+        *_extract_tags("consul.upstream", _LISTENER_NAME, {}),
+    ]
     return {"use_all_default_tags": True, "stats_tags": tags}
 
 
-def _extract_tags(prefix: str, pattern: str) -> Iterator[Json]:
+def _extract_tags(prefix: str, pattern: str, parts: Mapping[str, str]) -> Iterator[Json]:
     """Yield a tag for each placeholder. Envoy removes the first group from the metric's name, and the second one is the value."""
-    labels = dict.fromkeys(re.findall(r"\{(\w+)\}", pattern), "[^.]+")
+    labels = re.findall(r"\{(\w+)\}", "".join((pattern, *parts.values())))
+
+    def expand(text: str, captured: str) -> str:
+        inner = {label: expand(parts.get(label, "[^.]+"), captured) for label in labels if f"{{{label}}}" in text}
+        return text.format(**{label: f"({each})" if label == captured else each for label, each in inner.items()})
+
     for label in labels:
-        yield {"tag_name": f"{prefix}.{label}", "regex": pattern.format(**{**labels, label: "([^.]+)"})}
+        yield {"tag_name": f"{prefix}.{label}", "regex": expand(pattern, label)}

@@ -56,7 +56,7 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
     if protocol in HTTP_PROTOCOLS:
         resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(services, routes, port))}
         # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
-        proxy = build_http_manager(f"ingress_upstream_{port}", str(port), use_remote_address=True)
+        proxy = build_http_manager(f"ingress_upstream_{port}", str(port), is_grpc=protocol == "grpc", use_remote_address=True)
     elif services:
         chain = inputs.destinations[services[0]["Name"]].chain
         if chain.nodes[chain.start_node].resolver is None:

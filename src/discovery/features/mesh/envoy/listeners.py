@@ -9,6 +9,9 @@ from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extens
 TLS_INSPECTOR: Final = build_extension("filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")
 """Listener filter that reads the server name (SNI), by which a listener selects a filter chain."""
 _ROUTER: Final = build_extension("filters.http.router", "filters.http.router.v3.Router")
+_GRPC_STATS: Final = build_extension(
+    "filters.http.grpc_stats", "filters.http.grpc_stats.v3.FilterConfig", stats_for_all_methods=True
+)
 _MAX_HEADERS_KB: Final = 8192
 """For a higher limit, Envoy would reject the listener, which may belong to other services too."""
 
@@ -46,8 +49,13 @@ def build_tcp_proxy(stat_prefix: str, cluster: str, **fields: Any) -> Json:
     return build_network_filter("tcp_proxy", "TcpProxy", stat_prefix=stat_prefix, cluster=cluster, **fields)
 
 
-def build_http_manager(stat_prefix: str, routes: str | Json, filters: Sequence[Json] = (), **fields: Any) -> Json:
-    """Return the filter for all HTTP versions. `routes` is a route table, or the name of one that the agent sends."""
+def build_http_manager(
+    stat_prefix: str, routes: str | Json, filters: Sequence[Json] = (), *, is_grpc: bool = False, **fields: Any
+) -> Json:
+    """Return the filter for all HTTP versions. `routes` is a route table, or the name of one that the agent sends.
+
+    With `is_grpc`, it counts the calls that pass `filters`. Each new name of a method takes memory, so denied calls do not.
+    """
     if isinstance(routes, str):
         fields["rds"] = {"route_config_name": routes, "config_source": FROM_AGENT}
     else:
@@ -57,7 +65,7 @@ def build_http_manager(stat_prefix: str, routes: str | Json, filters: Sequence[J
         "http_connection_manager",
         "HttpConnectionManager",
         stat_prefix=stat_prefix,
-        http_filters=[*filters, _ROUTER],
+        http_filters=[*filters, _GRPC_STATS, _ROUTER] if is_grpc else [*filters, _ROUTER],
         upgrade_configs=[{"upgrade_type": "websocket"}],
         # Envoy then continues the traces of applications, but starts none.
         tracing={"random_sampling": {}},

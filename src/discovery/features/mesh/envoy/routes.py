@@ -48,7 +48,7 @@ def build_upstream_filter(resources: Resources, chain: Chain, table: str) -> Jso
     if chain.protocol not in HTTP_PROTOCOLS:
         return build_tcp_proxy(stat_prefix, get_cluster_name(chain, chain.nodes[chain.start_node]))
     resources.routes[table] = build_route_table(table, build_routes(chain))
-    return build_http_manager(stat_prefix, table)
+    return build_http_manager(stat_prefix, table, is_grpc=chain.protocol == "grpc")
 
 
 def build_header_changes(owner: Json) -> Json:

@@ -127,6 +127,7 @@ def _build_inbound_http(mesh: Json, config: Json | None, name: str) -> Json:
         name,
         name,
         [build_extension("filters.http.rbac", "filters.http.rbac.v3.RBAC", rules=DENY_ALL)],
+        is_grpc=get_protocol(config) == "grpc",
         forward_client_cert_details="SANITIZE" if is_sanitized else "APPEND_FORWARD",
         set_current_client_cert_details=dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
         max_request_headers_kb=get_number(config, "max_request_headers_kb") or None,

@@ -74,6 +74,7 @@ class _Builder:
         self._by_host: _Claims = {}
         self._http_routes: dict[str, list[Json]] = {}
         """Routes of the HTTP destinations with a host name, which share a filter chain for each port."""
+        self._grpc_ports: set[int] = set()
 
     def add(self, upstream: TransparentUpstream) -> None:
         """Add the chains of a service. Raises `ValueError`."""
@@ -110,6 +111,8 @@ class _Builder:
         resources = build_clusters(self._common, Destination(chain, gateways), upstream.upstream.config)
         if chain.protocol in HTTP_PROTOCOLS and not is_ip_address(address):
             self._http_routes[name] = build_routes(chain)
+            if chain.protocol == "grpc":
+                self._grpc_ports.add(port)
         else:
             self._chains[name] = [build_upstream_filter(resources, chain, name)]
         self.resources.add(resources)
@@ -178,7 +181,7 @@ class _Builder:
             http |= {host: [] for host, name in names.items() if name == _CLOSED}
             hosts = [{"name": host, "domains": [host], "routes": routes} for host, routes in http.items()]
             self.resources.routes[table] = {"name": table, "virtual_hosts": hosts, "ignore_port_in_host_matching": True}
-            self._chains[table] = [build_http_manager("upstream.destinations", table)]
+            self._chains[table] = [build_http_manager("upstream.destinations", table, is_grpc=port in self._grpc_ports)]
             rest = _match("TransportProtocol", {"tls": others}, _select(table))
         return _match("ServerName", {host: _select(name) for host, name in names.items() if name in self._chains}, rest)
 

@@ -14,6 +14,7 @@ import envoy.config.route.v3.route_pb2
 import envoy.extensions.access_loggers.file.v3.file_pb2
 import envoy.extensions.access_loggers.stream.v3.stream_pb2
 import envoy.extensions.clusters.aggregate.v3.cluster_pb2
+import envoy.extensions.filters.http.grpc_stats.v3.config_pb2
 import envoy.extensions.filters.http.rbac.v3.rbac_pb2
 import envoy.extensions.filters.http.router.v3.router_pb2
 import envoy.extensions.filters.listener.original_dst.v3.original_dst_pb2
