@@ -90,6 +90,7 @@ _SIDECAR_KEYS: Final = (
 _GATEWAY_KEYS: Final = (
     "envoy_gateway_bind_addresses", "envoy_gateway_bind_tagged_addresses", "envoy_gateway_no_default_bind",
     "envoy_mesh_gateway_bind_addresses", "envoy_mesh_gateway_bind_tagged_addresses", "envoy_mesh_gateway_no_default_bind",
+    "envoy_gateway_trusted_hops", "connect_timeout_ms",
 )  # fmt: skip
 _UPSTREAM_KEYS: Final = ("protocol", "connect_timeout_ms", "limits", "passive_health_check", "balance_outbound_connections")
 

@@ -7,7 +7,14 @@ from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources
-from .listeners import build_chain, build_http_manager, build_listener, build_tcp_proxy, list_gateway_addresses
+from .listeners import (
+    build_chain,
+    build_client_trust,
+    build_http_manager,
+    build_listener,
+    build_tcp_proxy,
+    list_gateway_addresses,
+)
 from .routes import build_header_changes, build_routes
 from .tls import build_gateway_tls, build_secrets
 from .values import HTTP_PROTOCOLS, Json, get_setting
@@ -55,8 +62,8 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
             resources.problems.append(f"the service {name} is closed: {error}")
     if protocol in HTTP_PROTOCOLS:
         resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(services, routes, port))}
-        # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
-        proxy = build_http_manager(f"ingress_upstream_{port}", str(port), is_grpc=protocol == "grpc", use_remote_address=True)
+        trust = build_client_trust(inputs.common.proxy.config)
+        proxy = build_http_manager(f"ingress_upstream_{port}", str(port), is_grpc=protocol == "grpc", **trust)
     elif services:
         chain = inputs.destinations[services[0]["Name"]].chain
         if chain.nodes[chain.start_node].resolver is None:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from .inputs import Inputs
-from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extension, get_number, get_setting, omit_unset
+from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extension, get_flag, get_number, get_setting, omit_unset
 
 TLS_INSPECTOR: Final = build_extension("filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")
 """Listener filter that reads the server name (SNI), by which a listener selects a filter chain."""
@@ -33,9 +33,9 @@ def list_gateway_addresses(inputs: Inputs, port: int = 0) -> list[Json]:
     """Return the addresses on which a gateway listens. `port` replaces those of its registration."""
     service, config = inputs.service, inputs.proxy.config
     pairs: list[tuple[object, int | None]] = (
-        [] if get_setting(config, "envoy_gateway_no_default_bind") else [(service.address, service.port)]
+        [] if get_flag(config, "envoy_gateway_no_default_bind") else [(service.address, service.port)]
     )
-    if get_setting(config, "envoy_gateway_bind_tagged_addresses"):
+    if get_flag(config, "envoy_gateway_bind_tagged_addresses"):
         pairs += [(tagged.address, tagged.port) for tagged in (service.tagged_addresses or {}).values()]
     named = get_setting(config, "envoy_gateway_bind_addresses")
     for block in named if isinstance(named, list) else [named]:
@@ -71,6 +71,16 @@ def build_http_manager(
         tracing={"random_sampling": {}},
         **fields,
     )
+
+
+def build_client_trust(config: Json | None) -> Json:
+    """Return the fields of an HTTP manager whose clients are outside the mesh. `config` is that of the gateway.
+
+    Envoy trusts none of their headers for retries and timeouts. It accepts the address and the protocol of a client only from
+    declared load balancers, and then does not add their address. Raises `ValueError`.
+    """
+    hops = get_number(config, "envoy_gateway_trusted_hops")
+    return {"use_remote_address": True} | ({"xff_num_trusted_hops": hops, "skip_xff_append": True} if hops else {})
 
 
 def build_normalization(mesh: Json) -> Json:

@@ -43,6 +43,7 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
     config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
     table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
     timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or _get_duration(resolver, "ConnectTimeout")
+    timeout = timeout or (get_number(common.proxy.config, "connect_timeout_ms") or 0) * 10**6
     chain, routes = build_inbound(
         common,
         service.inbound,

@@ -15,6 +15,10 @@ FROM_AGENT: Final[Json] = {"ads": {}, "resource_api_version": "V3"}
 MAX_NUMBER: Final = 2**32 - 1
 _MAX_NANOSECONDS: Final = 10**18
 """About 30 years. Envoy rejects the longest durations that an entry can contain."""
+_OLDER_NAMES: Final = {
+    f"envoy_gateway_{name}": f"envoy_mesh_gateway_{name}"
+    for name in ("bind_addresses", "bind_tagged_addresses", "no_default_bind")
+}
 
 
 def pack(message: str, **fields: Any) -> Json:
@@ -55,7 +59,8 @@ def get_setting(config: object, name: str) -> Any:
         config = config[0]
     if not isinstance(config, Mapping):
         return None
-    return next((value for key, value in config.items() if key.replace("_", "").lower() == name.replace("_", "")), None)
+    found = next((value for key, value in config.items() if key.replace("_", "").lower() == name.replace("_", "")), None)
+    return get_setting(config, _OLDER_NAMES[name]) if found is None and name in _OLDER_NAMES else found
 
 
 def get_number(config: object, name: str) -> int | None:
@@ -67,6 +72,11 @@ def get_number(config: object, name: str) -> int | None:
     if not text.isdecimal() or int(text) > MAX_NUMBER:
         raise ValueError(f"{name} is {value!r:.50}, expected a whole number from 0 to {MAX_NUMBER}")
     return int(text)
+
+
+def get_flag(config: object, name: str) -> bool:
+    """Return a setting that is true or false, also in quotes."""
+    return str(get_setting(config, name) or "").lower() not in ("", "0", "f", "false")
 
 
 def get_timeout(config: object, name: str) -> str | None:
