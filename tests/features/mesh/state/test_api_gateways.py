@@ -111,6 +111,14 @@ def test_route_has_the_allowed_values_of_routers(harness: StoreHarness, rule: di
         write(harness, "http-route", "shop", Parents=EDGE, Rules=[RULES[0] | rule])
 
 
+def test_status_names_a_router_that_the_gateway_ignores(harness: StoreHarness) -> None:
+    write(harness, "http-route", "shop", Parents=EDGE, Rules=RULES * 2)
+    assert read_failures(harness, "http-route", "shop") == []
+    write(harness, "service-router", "web", Routes=[{"Destination": {"NumRetries": 1}}])
+    [failure] = read_failures(harness, "http-route", "shop")
+    assert failure.startswith('RouterIgnored: the gateway ignores the service-router of "web"')
+
+
 _names = st.lists(st.sampled_from(["a", "b", "ab"]), min_size=1, max_size=3).map(".".join)
 _patterns = st.one_of(_names, _names.map("*.{}".format), st.just("*"))
 

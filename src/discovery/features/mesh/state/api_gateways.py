@@ -205,6 +205,13 @@ class ApiGateways:
                 conditions.append(_build_condition("Bound", *failure, "successfully bound route", parent))
             if name := next(filter(None, map(find_unsupported, route.get("Rules") or [route])), ""):
                 conditions.append(_build_unsupported(f"{name} is not supported, so the traffic that it applies to is refused"))
+            for name in dict.fromkeys(service["Name"] for service in list_route_services(route)):
+                if (self._find("service-router", name) or {}).get("Routes"):
+                    message = (
+                        f'the gateway ignores the service-router of "{name}", so the requests get 503 if that service has no'
+                        " instances of its own. Add the routes of the router to this entry"
+                    )
+                    conditions.append(_build_condition("ResolvedRefs", "RouterIgnored", message, ""))
             shown.append({**route, "Status": {"Conditions": conditions}})
         return shown
 

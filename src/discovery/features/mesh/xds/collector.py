@@ -357,10 +357,11 @@ class Collector:
             names |= self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
         if common is None:
             return None
-        destinations = {}
+        # The chain applies the mode of `proxy-defaults` itself, after that of its service.
+        destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
             await self._pauses.pause_if_due()
-            if destination := self._collect_chain(name, reads.Overrides(gateway_mode=common.proxy.mesh_gateway.mode)):
+            if destination := self._collect_chain(name, overrides):
                 destinations[name] = destination
         inputs = IngressInputs(common=common, entry=entry, destinations=destinations)
         build = ingress.build_ingress if is_ingress else api_gateway.build_api_gateway
@@ -370,6 +371,12 @@ class Collector:
         entry = self._read_entry(TERMINATING, self._name)
         defaults, resolvers = self._read_entries(SERVICE_DEFAULTS), self._read_entries("service-resolver")
         links = {fold(link["Name"]): link for link in entry.get("Services") or ()}
+        for name in (link["Name"] for key, link in links.items() if key != WILDCARD):
+            await self._pauses.pause_if_due()
+            if self._derive(reads.derive_has_instances_in_mesh, self._caller, name).value:
+                self.problems.append(
+                    f"instances of {name} that have a sidecar or are native are not served; run or deregister their sidecars"
+                )
         if wildcard := links.pop(WILDCARD, None):
             names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
             names = names | {each["Name"] for each in defaults.values() if each.get("Destination")}

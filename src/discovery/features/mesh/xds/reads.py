@@ -231,6 +231,13 @@ async def derive_linked_instances(
     return await _to_endpoints(selected, only_passing=subset.only_passing, is_remote=False)
 
 
+async def derive_has_instances_in_mesh(queries: QuerySet, _previous: object, caller: Caller, service: str) -> bool | None:
+    """Return whether `derive_linked_instances` omits an instance of a local service."""
+    plain, meshed = (queries.watch(_read_health, caller, service, caller.datacenter, connect=each) for each in (False, True))
+    instances, proxies = plain.get(), meshed.get()
+    return None if instances is None or proxies is None else len(select_without_sidecar(instances, proxies)) < len(instances)
+
+
 async def _read_gateway_names(index: int, caller: Caller, datacenter: str) -> tuple[int, list[str]]:
     """Poll the names of the mesh gateways. A blocking query would return for each change of the catalog."""
     if index:
