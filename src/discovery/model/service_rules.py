@@ -15,7 +15,8 @@ from .records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstr
 CONNECT_PROXY: Final = "connect-proxy"
 INGRESS_GATEWAY: Final = "ingress-gateway"
 TERMINATING_GATEWAY: Final = "terminating-gateway"
-GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, "api-gateway")
+API_GATEWAY: Final = "api-gateway"
+GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, API_GATEWAY)
 
 _PROTOCOLS: Final = ("http", "http2")
 _DESTINATION_TYPES: Final = ("", "service", "prepared_query")
@@ -185,7 +186,7 @@ def _validate_exposed_paths(paths: Sequence[ExposePath]) -> Iterator[str]:
 
 
 def _validate_gateway(kind: str, port: int, proxy: Proxy, connect: Connect) -> Iterator[str]:
-    if port == 0 and kind != INGRESS_GATEWAY:
+    if port == 0 and kind not in (INGRESS_GATEWAY, API_GATEWAY):
         yield f"Port must be non-zero for a {kind}"
     if connect.sidecar_service is not None:
         yield f"A {kind} cannot have a sidecar service defined"

@@ -34,14 +34,14 @@ from discovery.model.records import (
     is_same_check,
 )
 from discovery.model.requests import DeregisterRequest, RegisterRequest
-from discovery.model.service_rules import validate_weights
+from discovery.model.service_rules import API_GATEWAY, format_errors, validate_weights
 from discovery.state.lookup import error_context
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .coordinate import Coordinates
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
-from .services import connect_name, fill_default_port, validate_meta, validate_service
+from .services import connect_name, fill_default_port, needs_transaction, validate_meta, validate_service
 from .session import Sessions
 from .tables import Changes, Steps, Table, Topics, with_shared_index
 from .virtual_ips import VirtualIpTable
@@ -136,6 +136,8 @@ class Catalog:
 
     def _register_node_and_service(self, request: RegisterRequest) -> None:
         service = validate_service(request.service) if request.service is not None else None
+        if needs_transaction(service):
+            raise InvalidRequest(format_errors([f"Port must be non-zero for a {API_GATEWAY}"]))
         self._register_node(request)
         if service is not None:
             with error_context("failed inserting service: "):

@@ -8,6 +8,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
 from discovery.model.service_rules import (
+    API_GATEWAY,
     CONNECT_PROXY,
     find_default_port,
     format_errors,
@@ -43,6 +44,11 @@ def validate_service(service: NodeService) -> NodeService:
     require_name(service)
     require_address(service)
     return service if service.id else replace(service, id=service.service)
+
+
+def needs_transaction(service: NodeService | None) -> bool:
+    """Return whether a valid service is an API gateway without a port. Release 0.3.0 applies it only in a `Txn` command."""
+    return service is not None and service.kind == API_GATEWAY and not service.port
 
 
 def fill_default_port(service: NodeService) -> NodeService:

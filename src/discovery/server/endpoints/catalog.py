@@ -45,7 +45,7 @@ from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.central_settings import CentralSettings
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
-from discovery.state.services import connect_name, validate_service
+from discovery.state.services import connect_name, needs_transaction, validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, authors, in_batches
@@ -215,9 +215,24 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
         for session in _list_replaced_sessions(server.store, request):
             await server.propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))))
         async with server.repeated_data.admit(server.store.catalog, command.request):
-            await server.propose(command, server.metrics.catalog_register)
+            if needs_transaction(command.request.service):
+                await _register_by_transaction(server, command)
+            else:
+                await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+async def _register_by_transaction(server: ServerContext, command: c.Register) -> None:
+    """Write the node, and then its service and checks together. Raises `InvalidRequest`."""
+    request = command.request
+    assert request.service is not None
+    await server.propose(replace(command, request=replace(request, service=None, checks=None)), server.metrics.catalog_register)
+    ops = [r.TxnOp(service=r.TxnServiceOp("set", request.node, request.service))]
+    ops += [r.TxnOp(check=r.TxnCheckOp("set", check)) for check in request.checks or ()]
+    outcome = await server.propose(c.Txn(r.TxnRequest(datacenter=request.datacenter, ops=ops), command.time))
+    if outcome.errors:
+        raise InvalidRequest(outcome.errors[0].what)
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
@@ -344,6 +359,8 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         await pauses.pause_if_due()
         try:
             registrations.append(_validate_register(server.store, registration).request)
+            if needs_transaction(registrations[-1].service):
+                raise InvalidRequest("an api-gateway needs a Port in a bulk registration. Add one, or use catalog/register.")
         except RequestFailed as error:
             errors.append(TxnError(op_index=number, what=error.text))
     if errors:
