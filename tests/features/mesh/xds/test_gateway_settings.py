@@ -92,7 +92,8 @@ def test_terminating_gateway_warns_about_an_instance_with_a_sidecar(mesh: Mesh) 
     add_external(mesh, "staying")
     mesh.write("terminating-gateway", "partial", Services=[{"Name": "moving"}, {"Name": "staying"}])
     register(mesh, "terminating", "partial", 8443)
-    with subscribe(mesh.agent, "partial", CLUSTERS):
+    with subscribe(mesh.agent, "partial", CLUSTERS) as (_, responses):
+        next(responses)
         until(lambda: "instances of moving that have a sidecar" in mesh.agent.log(), "the warning")
     assert "instances of staying" not in mesh.agent.log()
 
