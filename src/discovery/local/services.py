@@ -12,6 +12,7 @@ import logging
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -386,8 +387,8 @@ class LocalState:
         status, output = stored or _find_initial_result(spec, previous, restored)
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
             _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
-        check = self._create_health_check(spec, get_check_type(spec), status, output, unset_duration)
-        runner = self._create_runner(spec, output, source)
+        check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
+        runner = self._create_runner(spec, status, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
@@ -412,6 +413,11 @@ class LocalState:
             if entry.is_result_restored and not entry.has_result and isinstance(entry.runner, Periodic):
                 self._registry.set_result(check_id, CRITICAL, "", asyncio.get_running_loop().time())
                 entry.has_result = entry.is_result_restored = False
+                # The thresholds of the old runner count from the discarded status.
+                assert entry.spec is not None
+                entry.runner.stop()
+                entry.runner = self._create_runner(entry.spec, "", "", entry.source)
+                entry.runner.start()
                 self._tasks.spawn(self._run_once(check_id))
 
     async def _run_once(self, check_id: str) -> None:
@@ -438,11 +444,11 @@ class LocalState:
             timeout=str(spec.timeout) if spec.timeout else unset_duration,
         )
 
-    def _create_runner(self, spec: CheckSpec, output: str, source: str) -> Runner:
+    def _create_runner(self, spec: CheckSpec, status: str, output: str, source: str) -> Runner:
         environment = self._create_environment()
         if self._settings.is_acl_enabled and source != FILE and spec.alias_service:
             environment.may_read_locally = lambda: self._is_alias_of_own_service(spec)
-        return create_runner(spec, output, lambda status, output: self._publish(spec.check_id, status, output), environment)
+        return create_runner(spec, status, output, partial(self._publish, spec.check_id), environment)
 
     def _is_alias_of_own_service(self, spec: CheckSpec) -> bool:
         """Return whether the permission to register an alias includes the service that it refers to."""
@@ -747,10 +753,14 @@ class LocalState:
 
 
 def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:
-    """Return the first status and output of a check: its last result for the same service, or the status in its definition."""
+    """Return the first status and output of a check: its last result for the same service, or the status in its definition.
+
+    The status is empty if nothing is known about the check, which is then critical until its first result.
+    """
     if previous is not None and fold(previous.check.service_id) == fold(spec.service_id) and not _has_new_target(spec, previous):
-        return previous.check.status, previous.check.output
-    return CRITICAL if restored else spec.status or CRITICAL, ""
+        is_default = previous.check.status == CRITICAL and not (previous.has_result or previous.is_result_restored or spec.status)
+        return "" if is_default else previous.check.status, previous.check.output
+    return "" if restored else spec.status, ""
 
 
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:

@@ -44,6 +44,23 @@ def test_thresholds_filter_results(
     assert [result and result.status for result in filtered] == published
 
 
+@pytest.mark.parametrize(
+    ("status", "results", "published"),
+    [
+        (P, [C, C, C], [None, None, C]),
+        (W, [C, C, C], [None, None, C]),
+        (C, [C], [C]),
+        (P, [P], [P]),
+        (W, [P, P], [None, P]),
+        (C, [P, P], [None, P]),
+    ],
+)
+def test_known_status_changes_only_as_the_thresholds_say(status: str, results: list[str], published: list[str | None]) -> None:
+    thresholds = Thresholds.of(CheckSpec(success_before_passing=2, failures_before_critical=3), status)
+    filtered = [thresholds.filter(Result(each, "")) for each in results]
+    assert [result and result.status for result in filtered] == published
+
+
 class SlowProbe:
     """Probe that takes `duration` seconds and fails the test if two runs overlap."""
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import msgspec
 
 from discovery.model.definitions import CheckSpec
-from discovery.model.records import CRITICAL, WARNING
+from discovery.model.records import CRITICAL, PASSING, WARNING
 
 from .result import Result
 
@@ -17,7 +17,8 @@ from .result import Result
 class Thresholds(msgspec.Struct):
     """Number of equal results in a row that change the status. Passing and warning count as success, critical as failure.
 
-    Both counters start at their threshold, so that the first result is always published.
+    A new check without a status publishes its first result, as in Consul. A status that was given or restored changes only as the
+    thresholds say. Consul publishes the first result then too, so that one failure overrides `failures_before_critical`.
     """
 
     before_passing: int
@@ -27,10 +28,13 @@ class Thresholds(msgspec.Struct):
     failures: int = 0
 
     @classmethod
-    def of(cls, spec: CheckSpec) -> "Thresholds":
+    def of(cls, spec: CheckSpec, status: str = "") -> "Thresholds":
+        """Return the thresholds of a check that has `status`, or an empty text if nothing is known about it."""
         critical = spec.failures_before_critical
         thresholds = cls(spec.success_before_passing, spec.failures_before_warning or critical, critical)
-        thresholds.successes, thresholds.failures = thresholds.before_passing, critical
+        # A counter that starts at its threshold lets the first result of its kind pass.
+        thresholds.successes = thresholds.before_passing if status in ("", PASSING) else 0
+        thresholds.failures = critical if status in ("", CRITICAL) else 0
         return thresholds
 
     def filter(self, result: Result) -> Result | None:
@@ -88,11 +92,11 @@ class HoldDown:
 
 
 class Damping:
-    """All filters of one check. `clock` returns seconds."""
+    """All filters of one check. `clock` returns seconds. `status` is the one that was given or restored, if any."""
 
-    def __init__(self, spec: CheckSpec, clock: Callable[[], float]) -> None:
+    def __init__(self, spec: CheckSpec, clock: Callable[[], float], status: str = "") -> None:
         self._grace = Grace(spec.startup_grace.seconds, clock)
-        self._thresholds = Thresholds.of(spec)
+        self._thresholds = Thresholds.of(spec, status)
         self._hold_down = HoldDown(spec.hold_down.seconds, clock)
 
     def filter(self, result: Result) -> Result | None:

@@ -110,8 +110,8 @@ async def _load_early(module: str) -> None:
         await load_module(module)
 
 
-def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: CheckEnvironment) -> Runner:
-    """Return the runner for `spec`. `output` is the last known output of the check."""
+def create_runner(spec: CheckSpec, status: str, output: str, publish: Publish, environment: CheckEnvironment) -> Runner:
+    """Return the runner for `spec`. `status` and `output` are the last known ones of the check, or empty."""
     check_type = get_check_type(spec)
     limit = _find_output_limit(spec, environment)
     if check_type == "ttl":
@@ -123,7 +123,7 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
         environment.spawn(_load_early(module))
     is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay
     schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else ())
-    damping = Damping(spec, asyncio.get_running_loop().time)
+    damping = Damping(spec, asyncio.get_running_loop().time, status)
     return Periodic(probe, schedule, damping.filter, publish, environment.rng, environment.spawn)
 
 
