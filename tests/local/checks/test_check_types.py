@@ -368,9 +368,26 @@ async def test_child_outside_process_group_does_not_block_check(tmp_path: Path, 
         f" os.setsid(); print(os.getpid(), file=open({str(pid_file)!r}, 'w'), flush=True); time.sleep(1000)"
     )
     start_timeout_after(pid_file, 1, monkeypatch)
-    result = await script(sys.executable, "-c", code, timeout=0.2).run()
+    result = await script(sys.executable, "-c", f"{code}\ntime.sleep(1000)", timeout=0.2).run()
     assert result.status == "critical"
     os.kill(int(pid_file.read_text()), signal.SIGKILL)
+
+
+async def test_background_job_does_not_delay_result_and_can_still_write(tmp_path: Path) -> None:
+    start, done = tmp_path / "start", tmp_path / "done"
+    os.mkfifo(start)
+    os.mkfifo(done)
+    code = f"(read line < {start}; echo late; echo written > {done}) & echo early"
+    assert await script("sh", "-c", code).run() == ("passing", "early\n")
+    await asyncio.to_thread(start.write_text, "go\n")
+    assert await asyncio.to_thread(done.read_text) == "written\n"
+
+
+@pytest.mark.usefixtures("steady_clock")
+async def test_background_job_is_killed_at_the_timeout() -> None:
+    result = await script("sh", "-c", "sleep 1000 & echo $!", timeout=2).run()
+    assert result.status == "passing"
+    await _wait_until_ended(int(result.output))
 
 
 async def test_stopped_check_kills_its_script(tmp_path: Path) -> None:

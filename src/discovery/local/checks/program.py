@@ -5,6 +5,7 @@ import os
 import signal
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Final
 
 from discovery.tasks import start_task
@@ -12,6 +13,8 @@ from discovery.tasks import start_task
 from .result import Tail
 
 _KILL_TIMEOUT_SECONDS: Final = 1.0
+_LATE_OUTPUT_SECONDS: Final = 0.1
+"""Longest wait for the end of the output after the program has ended. A background job of the program may keep it open."""
 
 
 class ProgramTimeout(Exception):
@@ -27,23 +30,19 @@ async def run_program(
 ) -> tuple[int | None, Tail]:
     """Run a program. Return its exit code and the last `limit` bytes of its standard output and error.
 
-    The exit code is negative if a signal ended the program. The run ends when the program and all children that share its output
-    have ended. Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started.
+    The exit code is negative if a signal ended the program. The run ends shortly after the program. Children that share its
+    output may continue until the timeout, and what they write is dropped.
+
+    Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started.
     `stdin` is a file descriptor. Without `environment`, the program inherits that of the agent.
     """
     transport, program = await _start(args, limit, stdin, environment)
-    try:
-        async with asyncio.timeout(timeout):
-            await program.exited.wait()
-            await program.output_closed.wait()
-    except TimeoutError:
-        await _kill_group(transport.get_pid(), program)
-        raise ProgramTimeout(program.output) from None
-    except asyncio.CancelledError:
-        await _kill_group(transport.get_pid(), program)
-        raise
-    finally:
-        transport.close()
+    deadline = None if timeout is None else asyncio.get_running_loop().time() + timeout
+    if not await _wait_or_kill(program.exited, deadline, transport, program):
+        raise ProgramTimeout(program.output)
+    # The output stays open for the children, because SIGPIPE would end one that writes to a closed pipe.
+    program.draining = start_task(_wait_or_kill(program.output_closed, deadline, transport, program))
+    await asyncio.wait([program.draining], timeout=_LATE_OUTPUT_SECONDS)
     return transport.get_returncode(), program.output
 
 
@@ -54,6 +53,8 @@ class _ProgramEvents(asyncio.SubprocessProtocol):
         self.output = Tail(limit)
         self.exited = asyncio.Event()
         self.output_closed = asyncio.Event()
+        self.draining: asyncio.Task[bool] | None = None
+        """Task that waits for the children of a program that has ended."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         self.output.add(data)
@@ -88,6 +89,23 @@ async def _start(
             await _kill_group(transport.get_pid(), program)
             transport.close()
         raise
+
+
+async def _wait_or_kill(
+    event: asyncio.Event, deadline: float | None, transport: asyncio.SubprocessTransport, program: _ProgramEvents
+) -> bool:
+    """Wait for an event of a program, and return whether it came before `deadline`. Otherwise kill the program's group."""
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await event.wait()
+        return event.is_set()
+    finally:
+        if not event.is_set():
+            with closing(transport):
+                await _kill_group(transport.get_pid(), program)
+        elif program.output_closed.is_set():
+            transport.close()
 
 
 async def _kill_group(leader: int, program: _ProgramEvents) -> None:
