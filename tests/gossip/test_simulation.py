@@ -16,6 +16,33 @@ def names(peers: list[Peer]) -> set[str]:
     return {peer.name for peer in peers}
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_member_that_missed_a_prune_learns_of_it(seed: int, has_left: bool) -> None:
+    pool = SimulatedPool(seed)
+    victim, absent, *others = peers = pool.start_cluster(5)
+    assert pool.run_until(lambda: have_converged(peers, peers), 60)
+    pool.crash(victim)
+    assert pool.run_until(lambda: have_converged(peers[1:], peers[1:]), 60)
+    if has_left:
+        others[0].core.force_leave(victim.name, False, pool.now)
+        pool.process_output(others[0])
+    pool.run(60)
+    pool.split([absent], others)
+    others[0].core.force_leave(victim.name, True, pool.now)
+    pool.process_output(others[0])
+    pool.run(2)
+    pool.heal()
+    assert victim.name in absent.statuses()
+    assert pool.run_until(lambda: all(victim.name not in peer.statuses() for peer in peers[1:]), 2 * LAN.push_pull_interval)
+    returned = pool.restart(victim)
+    pool.join(returned, others[0])
+    pool.run(60)
+    pool.crash(returned)
+    pool.run(120)
+    assert {peer.statuses()[victim.name] for peer in peers[1:]} == {MemberStatus.FAILED}
+
+
 @pytest.mark.parametrize("size", [5, 20, 50])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_cluster_converges_and_detects_crash(seed: int, size: int) -> None:

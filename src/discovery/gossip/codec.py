@@ -38,7 +38,7 @@ UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError, ms
 
 _LZW: Final = 0
 _MAX_PARTS: Final = 255
-_OMIT_IF_EMPTY: Final = ("SourceAddr", "SourceNode", "SourcePort")
+_OMIT_IF_EMPTY: Final = ("PrunedMembers", "SourceAddr", "SourceNode", "SourcePort")
 
 
 class MalformedMessage(ValueError):

@@ -168,7 +168,7 @@ def _create_member(name: str, address: Address, tags: dict[str, str], status: Me
 
 
 class _RecentIntent(msgspec.Struct, frozen=True):
-    """Latest intent about a node that is not known yet."""
+    """Latest intent about a node that is not known yet, or no longer."""
 
     status: MemberStatus
     time: int
@@ -194,6 +194,8 @@ class Serf:
         self._next_denial_at = now
         self._denial: Timer | None = None
         self._recent_intents: dict[str, _RecentIntent] = {}
+        self._pruned: dict[str, _RecentIntent] = {}
+        """Members that were pruned lately. Push/pulls name them, because a member may have missed the intent."""
         self._events: list[Event] = []
         self._protection = protection
         self._queries = Queries(self, protection, self._timers, rng, options.timing.gossip_interval)
@@ -398,6 +400,7 @@ class Serf:
     # --- Delegate of SWIM: changes of nodes ---
 
     def on_node_joined(self, node: Node, now: float) -> None:
+        self._pruned.pop(node.name, None)
         member = self._members.get(node.name)
         if member is None:
             member = _MemberState(node.name, node.address, {}, node.vsn, MemberStatus.ALIVE)
@@ -629,14 +632,16 @@ class Serf:
         """Remove a member. If it is still leaving, wait until it has had time to do so."""
         if member.status is MemberStatus.LEAVING:
             delay = _BROADCAST_TIMEOUT + self._options.leave_propagate_delay
-            self._timers.call_at(now + delay, lambda _: self._erase_unless_alive(member))
+            self._timers.call_at(now + delay, lambda later: self._erase_unless_alive(member, later))
         else:
-            self._erase(member)
+            self._erase_unless_alive(member, now)
 
-    def _erase_unless_alive(self, member: _MemberState) -> None:
+    def _erase_unless_alive(self, member: _MemberState, now: float) -> None:
         """Remove a member, unless it has refuted its leave."""
-        if member.status is not MemberStatus.ALIVE:
+        if member.status is not MemberStatus.ALIVE and self._members.get(member.name) is member:
             self._erase(member)
+            if len(self._pruned) < _MAX_INTENTS:
+                self._pruned[member.name] = _RecentIntent(MemberStatus.LEFT, member.status_ltime, now)
 
     def _handle_join_intent(self, intent: JoinIntent, now: float) -> bool:
         """Process a join intent. Return whether to forward it."""
@@ -692,6 +697,7 @@ class Serf:
             event_l_time=self._user_events.clock.time,
             events=[slot and EventsAt(slot[0], [RecentEvent(*item) for item in slot[1]]) for slot in self._user_events.slots()],
             query_l_time=self._queries.ring.clock.time,
+            pruned_members={name: intent.time for name, intent in self._pruned.items()},
         )
         return serf_messages.encode(push_pull_state)
 
@@ -710,6 +716,11 @@ class Serf:
         for name, time in remote.status_l_times.items():
             if name not in left:
                 self._handle_join_intent(JoinIntent(time, name), now)
+        for name, time in remote.pruned_members.items():
+            member = self._members.get(name)
+            if member is not None and member.status in (MemberStatus.FAILED, MemberStatus.LEFT):
+                # Like `_merge_left_member`, which may have given the member this very time.
+                self._handle_leave_intent(LeaveIntent(time + 1, name, prune=True), now)
         if skip_events:
             self._user_events.min_time = max(self._user_events.min_time, remote.event_l_time)
             # This node has not seen earlier queries, so it could not recognize recorded ones, such as old key operations.
@@ -779,9 +790,10 @@ class Serf:
         for member in list(self._members.values()):
             if member.name != self._options.name and now - member.left_at > self._find_lifetime(member):
                 self._erase(member)
-        self._recent_intents = {
-            name: intent for name, intent in self._recent_intents.items() if now - intent.received_at <= _INTENT_LIFETIME
-        }
+        self._recent_intents, self._pruned = (
+            {name: intent for name, intent in intents.items() if now - intent.received_at <= _INTENT_LIFETIME}
+            for intents in (self._recent_intents, self._pruned)
+        )
 
     def _erase(self, member: _MemberState) -> None:
         if self._members.get(member.name) is member:

@@ -70,6 +70,8 @@ class SerfState(WireStruct, frozen=True):
     event_l_time: LTime = 0
     events: list[EventsAt | None] = msgspec.field(default_factory=list)
     query_l_time: LTime = 0
+    pruned_members: dict[str, LTime] = msgspec.field(default_factory=dict)
+    """Members that were pruned lately, with the time of that intent. This is our addition, which Serf ignores."""
 
 
 class UserEventMessage(WireStruct, frozen=True):
