@@ -81,6 +81,7 @@ async def test_servers_are_registered_as_service_consul(tmp_path: Path) -> None:
         assert row.service_port == 8300
         assert row.service_meta == {
             "non_voter": "false",
+            "read_replica": "false",
             "raft_version": "3",
             "serf_protocol_current": "2",
             "serf_protocol_max": "5",

@@ -610,6 +610,7 @@ def _consul_service(server: ServerMember, member: Member) -> NodeService:
         weights=DEFAULT_WEIGHTS,
         meta={
             "non_voter": "false" if server.voter else "true",
+            "read_replica": "false" if server.voter else "true",
             _RAFT_VERSION_KEY: member.tags.get("raft_vsn", "3"),
             "serf_protocol_current": "2",
             "serf_protocol_max": "5",
