@@ -97,6 +97,7 @@ class GossipPools:
         self._joins: list[asyncio.Task[None]] = []
         self._first_join_ended = asyncio.Event()
         self._is_leaving = False
+        self._has_met_member = False
         self._lan_goal = Goal(lambda: self._mode.find_missing_servers(), lambda: self.cluster_size() == 1, asyncio.Event())
         # The first datacenter may have only its own servers in `retry_join_wan`.
         self._wan_goal = Goal(self._find_missing_datacenter, lambda: False, asyncio.Event())
@@ -232,6 +233,7 @@ class GossipPools:
             case MemberJoined(member) | MemberLeft(member) | MemberFailed(member) | MemberUpdated(member):
                 self._count(event)
                 _log_member_event(event, member, "LAN")
+                self._confirm_keys(member, self._options.node_name)
                 self._mode.on_member_changed(member)
                 self._flood_join_wan(member)
                 self._remove_clients_from_wan()
@@ -304,6 +306,7 @@ class GossipPools:
         match event:
             case MemberJoined(member) | MemberFailed(member) | MemberLeft(member):
                 _log_member_event(event, member, "WAN")
+                self._confirm_keys(member, f"{self._options.node_name}.{self._options.datacenter}")
                 self._mode.on_wan_changed()
                 self._wan_goal.changed.set()
                 self._remove_clients_from_wan()
@@ -369,8 +372,15 @@ class GossipPools:
         return [await keyring.execute_request(self.wan, request, datacenter, wan=True), lan]
 
     def uses_keyring_files(self) -> bool:
-        """Return whether the keys come from files, and not from the option `encrypt`."""
-        return any(file.exists() for file in self._keyring_files().values())
+        """Return whether the keys come from files, which the option `encrypt` does not replace at the next start."""
+        return any(file.exists() and not keyring.is_unconfirmed(file) for file in self._keyring_files().values())
+
+    def _confirm_keys(self, member: Member, own_name: str) -> None:
+        """Let the stored keys override `encrypt` from now on, if `member` is another agent."""
+        if not self._has_met_member and member.name != own_name:
+            self._has_met_member = True
+            for file in self._keyring_files().values():
+                keyring.confirm(file)
 
     def check_configured_key(self, encrypt: str) -> None:
         """Warn if the pools do not use the key of the option `encrypt`."""

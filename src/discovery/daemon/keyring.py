@@ -2,10 +2,15 @@
 
 Source: Consul documentation (`encrypt`, `disable_keyring_file`). Once the file exists, the agent ignores `encrypt`. The file is a
 JSON list of keys in base64. The first one is the primary key.
+
+One case differs from Consul. An agent that starts with a wrong key cannot join, and the operator then corrects `encrypt`. So a
+key from `encrypt` is unconfirmed until the agent meets another member, and `encrypt` replaces an unconfirmed key. A second file
+marks this state. It has a digest of the key, so that it no longer applies once anything else has changed the keyring.
 """
 
 import base64
 import binascii
+import hashlib
 import json
 import logging
 import re
@@ -75,9 +80,12 @@ def _load(file: Path | None, encrypt: str, pool: str) -> list[bytes] | None:
     if file is not None and file.exists():
         _repair(file, encrypt)
         keys = read(file)
-        if encrypt:
+        if not encrypt or base64.b64decode(encrypt) in keys:
+            return keys
+        if not is_unconfirmed(file):
             check_configured_key(file, keys, encrypt, pool=pool)
-        return keys
+            return keys
+        _log.info("encrypt replaces the stored gossip key, with which this agent has met no other", extra=fields(keyring=pool))
     if not encrypt:
         if file is not None and (other := next(file.parent.glob("*.keyring"), None)):
             raise KeyringError(
@@ -88,7 +96,30 @@ def _load(file: Path | None, encrypt: str, pool: str) -> list[bytes] | None:
     keys = [base64.b64decode(encrypt)]
     if file is not None:
         save(file, keys)
+        # Without the mark, the operator only has to delete the keyring, as the warning says.
+        atomic_write(_get_mark(file), _hash_file(file), is_durable=False)
     return keys
+
+
+def is_unconfirmed(file: Path) -> bool:
+    """Return whether `file` has only the key of `encrypt`, and the agent has never met another member. Raises `OSError`."""
+    return _get_mark(file).exists() and _get_mark(file).read_bytes() == _hash_file(file)
+
+
+def confirm(file: Path) -> None:
+    """Record that the keys in `file` belong to a cluster, so that they override `encrypt`."""
+    try:
+        _get_mark(file).unlink(missing_ok=True)
+    except OSError as error:
+        _log.warning("cannot delete the file, so a changed encrypt would replace the gossip key", extra=fields(error=error))
+
+
+def _get_mark(file: Path) -> Path:
+    return file.with_suffix(".unconfirmed")
+
+
+def _hash_file(file: Path) -> bytes:
+    return hashlib.sha256(file.read_bytes()).hexdigest().encode()
 
 
 def check_configured_key(file: Path, keys: Sequence[bytes], encrypt: str, *, pool: str) -> None:

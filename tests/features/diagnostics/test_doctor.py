@@ -130,6 +130,7 @@ def test_wrong_gossip_key_is_found_despite_corrected_option(tmp_path: Path, serv
     assert 'error in "gossip" first' in report["skipped members"]
     assert "gossip keys differ" in report["error gossip"]
     assert "ignores encrypt" in report["warning gossip"]
+    assert "encrypt will replace that key" in report["warning gossip"]
 
 
 def test_unfinished_key_rotation_gets_a_warning(server: Agent) -> None:

@@ -42,11 +42,14 @@ def _check_own_key(target: Target, options: Options) -> Findings:
     file = keyring_file(options, target.find_data_dir(), wan=False)
     try:
         keys = keyring.read(file) if file and file.exists() else configured
+        is_replaced = file is not None and file.exists() and keyring.is_unconfirmed(file)
     except (keyring.KeyringError, OSError) as error:
         yield Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
         return
     if configured and configured[0] not in keys:
         action = "After a key rotation, update encrypt. If encrypt is right, delete the .keyring files and restart the agent."
+        if is_replaced:
+            action = "Restart the agent. It has met no other agent with the stored key, so encrypt will replace that key."
         yield Finding(Level.WARNING, f"The agent ignores encrypt, because {file} contains different keys.", action)
     ping = encode(Ping(seq_no=1))
     if keys and options.encrypt_verify_outgoing:
