@@ -57,6 +57,8 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     """Values of `-hcl`."""
     flags: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Values of the other flags, by the path of their key. A repeated flag has several values."""
+    assumed: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    """Values like `flags` that all other sources override. They stand for the files that `validate -partial` does not get."""
 
     @property
     def replaces_etcd(self) -> bool:
@@ -100,7 +102,13 @@ def load(
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):
         warnings += decoded.warnings
-    layers = [lists, *(decoded.settings for decoded in files), others, *(decoded.settings for decoded in fragments)]
+    layers = [
+        *decode_flags(sources.assumed),
+        lists,
+        *(decoded.settings for decoded in files),
+        others,
+        *(decoded.settings for decoded in fragments),
+    ]
     merged = merge([create_dev_settings() if sources.dev else _read_inherited_defaults(merge(layers), warnings), *layers])
     settings = replace_deprecated_keys(merged)
     for adjust in find_functions(features, settings, "adjust"):

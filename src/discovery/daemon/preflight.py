@@ -30,15 +30,18 @@ from .features import import_enabled_features
 from .identity import DataDirectory, IdentityError
 
 
-def check_configuration(features: Sequence[Feature], loaded: LoadedConfig) -> Contexts:
-    """Check all that `load` cannot, except the directories, and return the certificates. Raises `ConfigError`."""
-    check_definitions(features, loaded)
+def check_configuration(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> Contexts:
+    """Check all that `load` cannot, except the directories, and return the certificates. Raises `ConfigError`.
+
+    With `is_partial`, a check may belong to a service of another file.
+    """
+    check_definitions(features, loaded, is_partial=is_partial)
     return read_certificates(loaded)
 
 
-def check_definitions(features: Sequence[Feature], loaded: LoadedConfig) -> None:
+def check_definitions(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> None:
     """Check the services and checks, and that the enabled features have their libraries. Raises `ConfigError`."""
-    errors = list(_find_invalid_definitions(loaded))
+    errors = list(_find_invalid_definitions(loaded, is_partial))
     try:
         import_enabled_features(features, loaded.options)
     except StartFailed as error:
@@ -47,7 +50,7 @@ def check_definitions(features: Sequence[Feature], loaded: LoadedConfig) -> None
         raise ConfigError(Redactor(loaded.secrets)(errors[0] if len(errors) == 1 else format_errors(errors)))
 
 
-def _find_invalid_definitions(loaded: LoadedConfig) -> Iterator[str]:
+def _find_invalid_definitions(loaded: LoadedConfig, is_partial: bool) -> Iterator[str]:
     """Yield the errors of an agent that has no other registrations, which is its state when it starts."""
     options = loaded.options
     local = settings.local_settings(options, TlsContexts(), TokenSlots())
@@ -66,7 +69,7 @@ def _find_invalid_definitions(loaded: LoadedConfig) -> Iterator[str]:
     for index, definition in enumerate(options.checks):
         try:
             (check,) = settings.check_specs(replace(options, checks=(definition,)))
-            prepare_file_check(check, local, service_ids)
+            prepare_file_check(check, local, {check.service_id} if is_partial else service_ids)
         except (DiscoveryError, msgspec.ValidationError) as error:
             yield f"{str(error).strip()} ({loaded.items['checks'][index]})"
 

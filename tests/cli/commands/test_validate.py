@@ -36,6 +36,29 @@ def test_validate_merges_all_files(capsys: pytest.CaptureFixture[str], tmp_path:
     assert err == f"Config validation failed: 'bootstrap_expect > 0' requires 'server = true' ({two}:1:2)\n"
 
 
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('service { name = "web" port = 80 connect { sidecar_service {} } }', ""),
+        ('service { name = "web" check { args = ["true"] interval = "5s" } }', ""),
+        ('check { name = "c" service_id = "in-another-file" ttl = "5s" }', ""),
+        ('watches = [{ type = "key" key = "a" args = ["true"] }]', ""),
+        ('service { name = "web" prot = 80 }', "prot"),
+        ('service { name = "web" check { http = "http://localhost" } }', "Interval"),
+        ('check { name = "c" service_id = "in-another-file" }', "check 'c'"),
+        ('bind_addr = "nowhere"', "nowhere"),
+    ],
+)
+def test_partial_checks_one_file_without_the_others(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, text: str, error: str
+) -> None:
+    (file := tmp_path / "source").write_text(text)
+    assert run(capsys, "-config-format=hcl", str(file))[0] == 1
+    code, _, printed = run(capsys, "-partial", "-config-format=hcl", str(file))
+    assert code == (1 if error else 0)
+    assert error in printed if error else printed == ""
+
+
 def test_config_format_applies_to_all_files(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "a.conf"
     file.write_text(SERVER)

@@ -4,6 +4,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.cli.action import Action
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -15,8 +17,16 @@ _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
     Flag("data-dir", FlagType.TEXT, "Data directory, if the agent gets it from its own -data-dir."),
     Flag("etcd-config", FlagType.TEXT, "YAML file of etcd, which is validated together with the other files."),
+    Flag("partial", FlagType.BOOL, "Whether the files are only a part of a configuration, such as one file with services."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
 )
+_ASSUMED: Final = {
+    "bind_addr": ("127.0.0.1",),
+    "data_dir": ("/nonexistent",),
+    "enable_local_script_checks": ("true",),
+    "node_name": ("node",),
+}
+"""Settings that `-partial` expects in other files."""
 
 
 def _run(parsed: Arguments) -> int:
@@ -26,13 +36,19 @@ def _run(parsed: Arguments) -> int:
         raise CommandError("Must specify at least one config file or directory")
     features = parsed.load_schema().features
     flags: dict[str, tuple[str, ...]] = {"data_dir": (parsed.text("data-dir"),)} if parsed.text("data-dir") else {}
+    sources = Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"), flags=flags)
+    unusable = []
     try:
-        loaded = load(features, Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"), flags=flags))
-        check_configuration(features, loaded)
-        # These are no errors, because the agent may run as another user, and systemd creates directories for it.
-        unusable = [f"{text}. An agent of this user would not start." for text in find_unusable_paths(loaded)]
-        if not unusable:
-            check_data_dir(features, loaded)
+        if parsed.flag("partial"):
+            loaded = load(features, replace(sources, assumed=_ASSUMED))
+            check_configuration(features, loaded, is_partial=True)
+        else:
+            loaded = load(features, sources)
+            check_configuration(features, loaded)
+            # These are no errors, because the agent may run as another user, and systemd creates directories for it.
+            unusable = [f"{text}. An agent of this user would not start." for text in find_unusable_paths(loaded)]
+            if not unusable:
+                check_data_dir(features, loaded)
     except ConfigError as error:
         raise CommandError(f"Config validation failed: {error}") from None
     if not parsed.flag("quiet"):
@@ -47,7 +63,7 @@ VALIDATE: Final = Action(
     "Validates configuration files and directories as the agent does, and reports all errors",
     _run,
     _FLAGS,
-    "Pass the complete configuration of an agent, because a single file may lack required settings. The exit code is 0 if the "
-    "configuration is valid, otherwise 1.",
-    examples=("/etc/discovery",),
+    "Pass the complete configuration of an agent. For a single file with services, checks or watches, add -partial. The exit "
+    "code is 0 if the configuration is valid, otherwise 1.",
+    examples=("/etc/discovery", "-partial web.hcl"),
 )
