@@ -40,6 +40,7 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     for find in find_functions(features, settings, "find_warnings"):
         yield from find(options, settings)
     yield from _check_client_interfaces(options)
+    yield from _check_server_address(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options, settings)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
@@ -105,6 +106,23 @@ def _check_client_interfaces(options: Options) -> Iterator[str]:
             "using enable-script-checks without ACLs and without allow_write_http_from is DANGEROUS, use "
             "enable-local-script-checks instead: all clients of the HTTP API can run programs on this machine"
         )
+
+
+def _check_server_address(options: Options) -> Iterator[str]:
+    """Warn if a server gossips on an address at which its server port is closed. Opening it there could expose the port."""
+    if not options.server or ipaddress.ip_address(options.bind_addr).is_unspecified:
+        return
+    pools = [("advertise_addr", options.advertise_addr, options.serf_lan, "other agents")]
+    if options.ports.serf_wan > 0 and options.advertise_addr_wan != options.advertise_addr:
+        pools.append(("advertise_addr_wan", options.advertise_addr_wan, options.serf_wan, "other datacenters"))
+    for key, advertised, listening, callers in pools:
+        # An address on which gossip does not listen is that of a router, which may forward each port to another address.
+        if advertised != options.bind_addr and (listening == advertised or ipaddress.ip_address(listening).is_unspecified):
+            yield (
+                f"{key} is {advertised}, but the server port {options.ports.server} listens only on bind_addr "
+                f"{options.bind_addr}: requests from {callers} fail unless that port is forwarded. "
+                'Set bind_addr = "0.0.0.0" together with advertise_addr'
+            )
 
 
 def _check_server_names(options: Options, settings: Settings) -> Iterator[str]:
