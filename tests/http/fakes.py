@@ -219,6 +219,9 @@ class FakeAgent:
     def local_member(self) -> MemberInfo:
         return MEMBER
 
+    def has_living_agent(self, node: str) -> bool:
+        return False
+
     async def join(self, address: str, *, wan: bool) -> None:
         self.calls.append(("join", address, wan))
 

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from discovery import __version__
-from discovery.membership.pool import UnknownMember
+from discovery.membership.pool import MemberStatus, UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.errors import InvalidRequest
@@ -90,6 +90,10 @@ class Control:
 
     def local_member(self) -> MemberInfo:
         return member_to_api(self._agent.gossip.lan.local_member())
+
+    def has_living_agent(self, node: str) -> bool:
+        member = self._agent.gossip.lan.member(node)
+        return member is not None and member.status is MemberStatus.ALIVE
 
     async def join(self, address: str, *, wan: bool) -> None:
         """Join a pool. Raises `InvalidRequest` if this agent has no WAN pool, and `DiscoveryError` if no agent responds."""

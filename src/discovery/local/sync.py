@@ -354,6 +354,7 @@ class Syncer:
             if self._synced_once.is_set() and self._plan(view) != self._plan():
                 # A follower may lack this agent's last update. Its older status would then seem to need no correction.
                 view, failed_at = await self._read_catalog(allow_stale=False)
+                self._report_foreign_records(view)
             self._catalog = view
         except DiscoveryError as error:
             self._rejected_syncs = 0
@@ -380,6 +381,20 @@ class Syncer:
             self._rejected_syncs = self._rejected_syncs + 1 if self._errors else 0
         if failed_at:
             self._on_synced_while_failed(failed_at)
+
+    def _report_foreign_records(self, view: CatalogView) -> None:
+        """Warn about the services and checks in `view` that were written since the last sync, and that the next push removes."""
+        plan = self._plan(view)
+        for kind, keys, known in (
+            ("service", plan.deregister_services, self._catalog.services),
+            ("check", plan.deregister_checks, self._catalog.checks),
+        ):
+            if foreign := [key for key in keys if key not in known]:
+                _log.warning(
+                    f"removing a {kind} of this node from the catalog, because this agent does not have it; "
+                    f"register it at this agent with /v1/agent/{kind}/register, or give it a node without an agent",
+                    extra=fields(**{kind: foreign[0]}, count=len(foreign)),
+                )
 
     def _add_unreadable(self) -> None:
         """Mark this agent's records as unknown if the view lacks them: its token may not be allowed to read them."""

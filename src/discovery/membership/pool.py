@@ -424,6 +424,9 @@ class GossipPool:
     def members(self) -> list[Member]:
         return self._require_core().members()
 
+    def member(self, name: str) -> Member | None:
+        return self._require_core().member(name)
+
     def local_member(self) -> Member:
         return self._require_core().local_member()
 

@@ -173,6 +173,9 @@ class AgentControl(Protocol):
 
     def members(self, *, wan: bool) -> Sequence[MemberInfo] | None: ...
     def local_member(self) -> MemberInfo: ...
+    def has_living_agent(self, node: str) -> bool:
+        """Return whether a node of this datacenter is a member that is alive."""
+
     async def join(self, address: str, *, wan: bool) -> None: ...
     async def leave(self) -> None:
         """Leave the cluster gracefully. The process exits soon after this returns."""

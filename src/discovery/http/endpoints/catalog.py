@@ -67,7 +67,18 @@ async def register(context: RequestContext) -> Reply:
     request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, switched_by="")
     await context.call(methods.CATALOG_REGISTER, request)
     context.warn(find_service_gaps(body.service))
+    warn_of_owning_agent(context, request)
     return context.boolean_reply(True)
+
+
+def warn_of_owning_agent(context: RequestContext, request: RegisterRequest) -> None:
+    """Warn if the agent of the node will undo a registration. It keeps only the tags of a service with `EnableTagOverride`."""
+    agent, service = context.api.agent, request.service
+    has_records = not service.enable_tag_override if service else request.check or request.checks
+    if has_records and request.datacenter in ("", agent.datacenter) and agent.has_living_agent(request.node):
+        kind, name = ("service", f'the service "{service.id or service.service}"') if service else ("check", "the checks")
+        text = f'The agent of the node "{request.node}" will undo this write of {name} at its next sync.'
+        context.warn([f"{text} Use /v1/agent/{kind}/register at that agent, or a node without an agent."])
 
 
 @documented("Deregisters a node, a service or a check.", params=COMMON, body=DeregisterBody, reply=bool)

@@ -20,6 +20,7 @@ from discovery.model.support import find_service_gaps
 from discovery.tasks import Pauses
 
 from .access import server_decides
+from .catalog import warn_of_owning_agent
 
 MAX_BODY: Final = 16 * 1024 * 1024
 """Maximum size of the body in bytes."""
@@ -57,6 +58,7 @@ async def register(context: RequestContext) -> Reply:
         await pauses.pause_if_due()
         context.require_addressable(each.node, each.service.service if each.service else "")
         context.warn(find_service_gaps(each.service))
+        warn_of_owning_agent(context, each)
     request = RegisterManyRequest(registrations=registrations, **context.request_fields())
     reply = await context.call(methods.CATALOG_REGISTER_MANY, request)
     if reply.errors:

@@ -13,6 +13,7 @@ from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import (
+    RegisterRequest,
     TxnCheckOp,
     TxnError,
     TxnKVOp,
@@ -29,6 +30,7 @@ from discovery.model.support import find_service_gaps
 from discovery.tasks import find_long_lists, in_batches
 
 from .access import server_decides
+from .catalog import warn_of_owning_agent
 from .kv import require_addressable_key
 from .results import MetaInBody, list_meta_fields, nullify_check_lists, nullify_service_lists
 
@@ -104,6 +106,13 @@ async def apply(context: RequestContext) -> Reply:
             _require_addressable(context, operation)
             if operation.service is not None and operation.service.verb in _CREATING:
                 context.warn(find_service_gaps(operation.service.service))
+                written = RegisterRequest(
+                    datacenter=context.datacenter, node=operation.service.node, service=operation.service.service
+                )
+                warn_of_owning_agent(context, written)
+            elif operation.check is not None and operation.check.verb in _CREATING:
+                check = operation.check.check
+                warn_of_owning_agent(context, RegisterRequest(datacenter=context.datacenter, node=check.node, check=check))
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))
         if find_long_lists(reply):
             context.long_replies.append(reply)
