@@ -28,8 +28,8 @@ _WITHOUT_ARGUMENT: Final = f"""
 _HEADER: Final = r":?[\w.-]+"
 _KEYS: Final = r"\([\w./-]+(:[\w./-]+)*\)"
 _LENGTH: Final = r"(:\d{1,9})?"
-_TIME_FORMAT: Final = r"(\(([^%)\n]|%[-_0^#]?[1-9]?[EO]?[*\d]?[A-DF-NP-Za-mo-z])*\))?"
-"""Envoy refuses a line break, which includes `%n`."""
+_TIME_FORMAT: Final = r"(\(([^%)\n]|%[-_^#]?(\d{1,2}|E[*\d]?|O)?[A-DF-NP-Za-mo-z])*\))?"
+"""Envoy refuses a line break, which includes `%n`. Each text must match in only one way, or the search takes very long."""
 _WITH_ARGUMENT: Final = (
     rf"(REQ|RESP|TRAILER|REQUEST_HEADER|RESPONSE_HEADER|RESPONSE_TRAILER|STREAM_INFO_REQ)\({_HEADER}(\?{_HEADER})?\){_LENGTH}",
     rf"(QUERY_PARAM|ENVIRONMENT)\([\w.-]+\){_LENGTH}",

@@ -147,6 +147,7 @@ def test_each_listener_of_gateways_and_transparent_proxies_has_the_log(mesh: Mes
         *({"TextFormat": text} for text in ("100%", "%UNKNOWN%", "%REQ%", "%REQ(a?b?c)%", "%PROTOCOL:3%", "%START_TIME(%n)%")),
         {"TextFormat": "%FILE_CONTENT(/etc/passwd)%"},
         {"TextFormat": "x" * 8001},
+        {"TextFormat": "%START_TIME(" + "%3f%0d" * 1000},
         {"JSONFormat": '{"a": [{"b": "\\u0025UNKNOWN%"}]}'},
         {"JSONFormat": '{"a":' * 60 + "1" + "}" * 60},
         {"JSONFormat": '{"a": 1' + "0" * 400 + "}"},

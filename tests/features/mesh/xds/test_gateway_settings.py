@@ -75,6 +75,12 @@ def test_gateway_connects_with_its_own_timeout(mesh: Mesh, kind: str) -> None:
     until(lambda: '"connectTimeout": "42s"' in "".join(read_resources(mesh, f"slow-{kind}", CLUSTERS).values()), "the timeout")
 
 
+def test_invalid_number_does_not_close_a_gateway(mesh: Mesh) -> None:
+    register(mesh, "mesh", "mistyped", 8443, Config={"connect_timeout_ms": "5s"})
+    assert read_resources(mesh, "mistyped", LISTENERS)
+    until(lambda: "a setting is ignored: connect_timeout_ms" in mesh.agent.log(), "the warning")
+
+
 @pytest.mark.parametrize(("own", "is_overridden"), [("", False), ("local", True)])
 def test_only_the_registration_of_a_gateway_overrides_the_mode_of_a_service(mesh: Mesh, own: str, is_overridden: bool) -> None:
     mesh.write("service-defaults", "pay", MeshGateway={"Mode": "remote"})
@@ -85,6 +91,16 @@ def test_only_the_registration_of_a_gateway_overrides_the_mode_of_a_service(mesh
         [cluster] = until(lambda: read_resources(mesh, "shop", CLUSTERS), "the cluster")
     # The cluster of a chain whose mode is overridden has a hash before its name.
     assert cluster.startswith("pay.") is not is_overridden
+
+
+@pytest.mark.parametrize("kind", ["api", "ingress"])
+def test_grpc_listener_of_a_gateway_counts_calls(mesh: Mesh, kind: str) -> None:
+    mesh.write("service-defaults", "rpc", Protocol="grpc")
+    fields = {"Name": "rpc"} if kind == "api" else {"Services": [{"Name": "rpc"}]}
+    mesh.write(f"{kind}-gateway", f"rpc-{kind}", Listeners=[{"Port": 80, "Protocol": "grpc", **fields}])
+    register(mesh, kind, f"rpc-{kind}")
+    [listener] = read_resources(mesh, f"rpc-{kind}", LISTENERS).values()
+    assert "envoy.filters.http.grpc_stats" in listener
 
 
 def test_terminating_gateway_warns_about_an_instance_with_a_sidecar(mesh: Mesh) -> None:

@@ -148,8 +148,8 @@ def _add_chain(
     hosts = [host for listener in listeners for host in _build_virtual_hosts(resources, listener, chains, others)]
     resources.routes[table] = {"name": table, "virtual_hosts": hosts, "ignore_port_in_host_matching": True}
     header_limit = min(filter(None, (listener.get("MaxRequestHeadersKB") for listener in listeners)), default=None)
-    common = inputs.common
-    fields = {"max_request_headers_kb": header_limit} | build_client_trust(common.proxy.config) | build_normalization(common.mesh)
+    trust = build_client_trust(inputs.common.proxy.config, resources.problems)
+    fields = {"max_request_headers_kb": header_limit, **trust, **build_normalization(inputs.common.mesh)}
     is_grpc = any(listener["Protocol"] == "grpc" for listener in listeners)
     return build_chain([build_http_manager(f"ingress_upstream_{port}", table, is_grpc=is_grpc, **fields)], tls, server_name)
 

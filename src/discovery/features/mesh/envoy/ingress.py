@@ -62,7 +62,7 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
             resources.problems.append(f"the service {name} is closed: {error}")
     if protocol in HTTP_PROTOCOLS:
         resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(services, routes, port))}
-        trust = build_client_trust(inputs.common.proxy.config)
+        trust = build_client_trust(inputs.common.proxy.config, resources.problems)
         proxy = build_http_manager(f"ingress_upstream_{port}", str(port), is_grpc=protocol == "grpc", **trust)
     elif services:
         chain = inputs.destinations[services[0]["Name"]].chain

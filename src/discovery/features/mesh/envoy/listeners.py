@@ -4,7 +4,18 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from .inputs import Inputs
-from .values import ALL_ADDRESSES, FROM_AGENT, Json, build_address, build_extension, get_flag, get_number, get_setting, omit_unset
+from .values import (
+    ALL_ADDRESSES,
+    FROM_AGENT,
+    Json,
+    build_address,
+    build_extension,
+    get_flag,
+    get_number,
+    get_number_or_warn,
+    get_setting,
+    omit_unset,
+)
 
 TLS_INSPECTOR: Final = build_extension("filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")
 """Listener filter that reads the server name (SNI), by which a listener selects a filter chain."""
@@ -73,13 +84,13 @@ def build_http_manager(
     )
 
 
-def build_client_trust(config: Json | None) -> Json:
+def build_client_trust(config: Json | None, problems: list[str]) -> Json:
     """Return the fields of an HTTP manager whose clients are outside the mesh. `config` is that of the gateway.
 
     Envoy trusts none of their headers for retries and timeouts. It accepts the address and the protocol of a client only from
-    declared load balancers, and then does not add their address. Raises `ValueError`.
+    declared load balancers, and then does not add their address.
     """
-    hops = get_number(config, "envoy_gateway_trusted_hops")
+    hops = get_number_or_warn(config, "envoy_gateway_trusted_hops", problems)
     return {"use_remote_address": True} | ({"xff_num_trusted_hops": hops, "skip_xff_append": True} if hops else {})
 
 

@@ -9,7 +9,7 @@ from discovery.model.proxy_values import HOST_NAME
 from .clusters import build_cluster
 from .inputs import MeshGatewayInputs, Resources
 from .listeners import TLS_INSPECTOR, build_chain, build_listener, build_tcp_proxy, list_gateway_addresses
-from .values import Json, get_number
+from .values import Json, get_number_or_warn
 
 
 def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
@@ -17,7 +17,7 @@ def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
     if inputs.common.refusals:
         return resources
     chains: dict[str, Json] = {}
-    timeout = (get_number(inputs.common.proxy.config, "connect_timeout_ms") or 0) * 10**6
+    timeout = get_number_or_warn(inputs.common.proxy.config, "connect_timeout_ms", resources.problems) * 10**6
     for name, endpoints in inputs.endpoints.items():
         cluster = name.removeprefix("*.")
         if HOST_NAME.fullmatch(cluster) and name.lower() not in chains:

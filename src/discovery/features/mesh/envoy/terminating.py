@@ -13,7 +13,7 @@ from .listeners import TLS_INSPECTOR, build_listener, list_gateway_addresses
 from .routes import build_hash_policy
 from .sidecar import PUBLIC_LISTENER, build_inbound
 from .tls import build_external_tls, build_leaf_secret, build_secrets
-from .values import Json, format_duration, get_number, get_protocol, is_ip_address
+from .values import Json, format_duration, get_number, get_number_or_warn, get_protocol, is_ip_address
 
 
 def build_terminating(inputs: TerminatingInputs) -> Resources:
@@ -43,7 +43,7 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
     config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
     table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
     timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or _get_duration(resolver, "ConnectTimeout")
-    timeout = timeout or (get_number(common.proxy.config, "connect_timeout_ms") or 0) * 10**6
+    timeout = timeout or get_number_or_warn(common.proxy.config, "connect_timeout_ms", resources.problems) * 10**6
     chain, routes = build_inbound(
         common,
         service.inbound,

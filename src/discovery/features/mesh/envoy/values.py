@@ -74,6 +74,15 @@ def get_number(config: object, name: str) -> int | None:
     return int(text)
 
 
+def get_number_or_warn(config: object, name: str, problems: list[str]) -> int:
+    """Return a number whose default 0 is safe. An invalid one is added to `problems`, so that it stops no traffic."""
+    try:
+        return get_number(config, name) or 0
+    except ValueError as error:
+        problems.append(f"a setting is ignored: {error}")
+        return 0
+
+
 def get_flag(config: object, name: str) -> bool:
     """Return a setting that is true or false, also in quotes."""
     return str(get_setting(config, name) or "").lower() not in ("", "0", "f", "false")
