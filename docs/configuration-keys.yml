@@ -96,7 +96,6 @@ Servers:
   performance.raft_multiplier: Factor from 1 to 10 for Raft's timeouts. 1 detects a failed leader in about a second.
   performance.leave_drain_time: Time for which a leaving server continues to serve requests.
   performance.rpc_hold_timeout: Time for which a request waits for a leader before it fails.
-  raft_protocol: Version of the Raft protocol. The agent always uses 3.
   raft_snapshot_threshold: Minimum number of new log entries for a snapshot. With more than 128 MiB of data, the log must also have grown by about the size of the data. Few but large entries cause a snapshot earlier. With 1, every change causes one.
   raft_snapshot_interval: Time between two checks of `raft_snapshot_threshold`.
   raft_trailing_logs: Number of log entries that remain on the disk after a snapshot, for slow followers. They are limited to 1 GiB or the size of the snapshot, whichever is larger, and to a quarter of the free space.

@@ -17,7 +17,7 @@ PACKAGE = Path(__file__).parents[2] / "src" / "discovery"
 
 COMPUTED_KEYS = {
     "advertise_addr_ipv4", "advertise_addr_ipv6", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6", "bootstrap",
-    "client_addr", "connect.ca_provider", "raft_protocol", "verify_incoming_https",
+    "client_addr", "connect.ca_provider", "verify_incoming_https",
     "verify_incoming_rpc",
 }  # fmt: skip
 """Keys that are used only while the configuration is loaded, to compute other options."""

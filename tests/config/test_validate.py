@@ -302,7 +302,12 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
         ),
         ('enable_script_checks = true http_config { allow_write_http_from = ["127.0.0.0/8"] }', []),
         ("enable_local_script_checks = true", []),
-        ("raft_protocol = 2", ["raft_protocol = 2 has no effect: only 3 is supported"]),
+        ("raft_protocol = 2", ["raft_protocol has no effect yet (flags-1.hcl:1:1)"]),
+        (
+            'session_ttl_min = "5s"',
+            ["session_ttl_min has no effect on a client agent. Set it on the servers, which check the TTL of sessions"],
+        ),
+        ('session_ttl_min = "5s" server = true', []),
         ("raft_protocol = 3", []),
         ("protocol = 3", ["protocol has no effect yet (flags-1.hcl:1:1)"]),
         (
@@ -407,6 +412,12 @@ def test_a_keyring_file_counts_as_a_gossip_key(tmp_path: Path) -> None:
 def test_callers_that_need_not_be_servers_are_named(text: str, warned: bool) -> None:
     warnings = load_fragments(BASE, text).warnings
     assert any(warning.startswith("verify_incoming is set without verify_server_hostname: ") for warning in warnings) == warned
+
+
+@pytest.mark.parametrize("multiplier", [1, 3])
+def test_development_mode_warns_of_slower_raft_timeouts(multiplier: int) -> None:
+    warnings = load_fragments(f"performance {{ raft_multiplier = {multiplier} }}", dev=True).warnings
+    assert any(text.startswith("performance.raft_multiplier has no effect") for text in warnings) == (multiplier != 1)
 
 
 def test_warnings_are_single_lines() -> None:

@@ -104,6 +104,7 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
     [
         "autopilot.disable_upgrade_migration",
         "autopilot.upgrade_version_tag",
+        "raft_protocol",
         "limits.rpc_client_timeout",
         "server_name",
     ]

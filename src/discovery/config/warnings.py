@@ -21,7 +21,6 @@ from .schema import DEPRECATED_KEYS, Effect, known_keys
 _DNS_LABEL: Final = re.compile(r"[A-Za-z0-9-]+")
 _MAX_DNS_LABEL_LENGTH: Final = 63
 _DEPLOYMENT_TABLE: Final = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
-_SUPPORTED_RAFT_PROTOCOL: Final = 3
 _REMOVED_KEY: Final = "acl_enforce_version_8"
 
 EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
@@ -154,8 +153,10 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
             yield f"{key} has no effect yet ({setting.location})"
     if options.telemetry.dogstatsd_tags and not options.telemetry.dogstatsd_addr:
         yield "telemetry.dogstatsd_tags has no effect without telemetry.dogstatsd_addr"
-    if options.raft_protocol != _SUPPORTED_RAFT_PROTOCOL:
-        yield f"raft_protocol = {options.raft_protocol} has no effect: only {_SUPPORTED_RAFT_PROTOCOL} is supported"
+    if options.session_ttl_min != known_keys()["session_ttl_min"].default and not options.server:
+        yield "session_ttl_min has no effect on a client agent. Set it on the servers, which check the TTL of sessions"
+    if "performance.raft_multiplier" in settings and options.performance.raft_multiplier != 1 and options.dev_mode:
+        yield "performance.raft_multiplier has no effect with -dev, which always uses 1"
     if not options.verify_raft_hostname:
         rpc = options.tls.internal_rpc
         if rpc.verify_server_hostname:

@@ -305,6 +305,7 @@ class Server:
             servers=self._servers.list_all,
             options=AutopilotOptions(
                 settings=options.autopilot,
+                expected_servers=options.bootstrap_expect,
                 health_interval=options.server_health_interval,
                 interval=options.autopilot_interval,
                 heartbeat_interval=options.raft.timings().heartbeat_interval,

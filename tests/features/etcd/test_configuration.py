@@ -76,6 +76,20 @@ def test_block_without_enabled_has_no_effect() -> None:
     assert (loaded.options.etcd, loaded.warnings) == (Etcd(), ("the etcd block has no effect without etcd.enabled = true",))
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'initial_cluster = ["a=http://10.0.0.1:8300", "b=http://10.0.0.2:8300"]',
+        'lease_checkpoint_interval = "5s"',
+        'peer_client_cert_file = "a.pem" peer_client_key_file = "a.key"',
+        'wal_dir = "wal"',
+    ],
+)
+def test_key_that_needs_another_setting_causes_a_warning(setting: str) -> None:
+    (warning,) = load_block(setting).warnings
+    assert warning.startswith(f"etcd.{setting.split()[0]} has no effect")
+
+
 def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> None:
     flat = load_file(tmp_path, PRODUCTION)
     assert not [warning for warning in flat.warnings if "no effect" in warning]

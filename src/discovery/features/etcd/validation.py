@@ -206,6 +206,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not uses_tls(url):
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
+    yield from _find_keys_without_effect(options, settings)
     if etcd.force_new_cluster:
         yield "force-new-cluster: the first start with it removes all other members if this one has data. Remove it afterwards"
     is_peer_port = "ports.server" in settings and settings["ports.server"].alias
@@ -214,6 +215,19 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
             f"the peer port {options.ports.server} is not protected: a host that reaches it can take the place of a member and "
             "get all data. Use https:// in listen-peer-urls with peer-trusted-ca-file, or let only the members reach this port"
         )
+
+
+def _find_keys_without_effect(options: Options, settings: Settings) -> Iterator[str]:
+    etcd, rpc = options.etcd, options.tls.internal_rpc
+    # etcd's file also sets this key for a single member, and has its own warnings.
+    if etcd.initial_cluster and not settings["etcd.initial_cluster"].alias and not options.derived.initial_members:
+        yield "etcd.initial_cluster has no effect unless it lists this node_name and bootstrap_expect servers, at least two"
+    if "etcd.lease_checkpoint_interval" in settings and not etcd.enable_lease_checkpoint:
+        yield "etcd.lease_checkpoint_interval has no effect without etcd.enable_lease_checkpoint = true"
+    if etcd.peer_client_cert_file and not (rpc.ca_file or rpc.ca_path or rpc.verify_outgoing):
+        yield "etcd.peer_client_cert_file has no effect, because servers are called without TLS. Set ca_file and verify_outgoing"
+    if etcd.wal_dir and options.dev_mode:
+        yield "etcd.wal_dir has no effect with -dev, which keeps no data"
     if options.autopilot.cleanup_dead_servers and "autopilot.cleanup_dead_servers" in settings:
         yield 'autopilot.cleanup_dead_servers has no effect with etcd.enabled: remove dead servers with "etcdctl member remove"'
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:

@@ -1,7 +1,9 @@
-"""Errors in the block `kubernetes_sync`."""
+"""Errors and warnings of the block `kubernetes_sync`."""
 
 import re
+from collections.abc import Iterator
 
+from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
 
@@ -19,3 +21,8 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     if settings.node_port_address not in NODE_ADDRESS_TYPES:
         text = f"kubernetes_sync.node_port_address must be one of {', '.join(NODE_ADDRESS_TYPES)}"
         errors.add(text, "kubernetes_sync.node_port_address")
+
+
+def find_warnings(_options: Options, settings: Settings) -> Iterator[str]:
+    if "kubernetes_sync.enabled" not in settings:
+        yield "the kubernetes_sync block has no effect without kubernetes_sync.enabled = true"

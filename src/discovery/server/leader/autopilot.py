@@ -49,6 +49,8 @@ class AutopilotOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     settings: AutopilotConfig = DEFAULTS
     """Initial configuration. The first leader stores it in the state, which then takes precedence."""
+    expected_servers: int = 0
+    """`bootstrap_expect`, from which the default of `min_quorum` follows."""
     health_interval: float = 2.0
     interval: float = 10.0
     """Time between two passes that may promote, demote or remove servers. A non-voter that becomes stable starts one at once."""
@@ -148,6 +150,12 @@ class Autopilot:
         self._health.clear()
         if self._store.autopilot.get().value is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
+        elif keys := self._list_overridden_keys():
+            self._log.warning(
+                "configured keys have no effect, because the cluster has stored other values; "
+                'run "discovery operator autopilot set-config", or remove the keys',
+                extra=fields(keys=",".join(keys)),
+            )
         clock = asyncio.get_running_loop().time
         next_pass = clock() + self._options.interval
         candidates = _find_stable_non_voters(self.observe())
@@ -158,6 +166,16 @@ class Autopilot:
             if clock() >= next_pass or candidates - previous:
                 next_pass = clock() + self._options.interval
                 await self._run_pass(observations)
+
+    def _list_overridden_keys(self) -> list[str]:
+        """Return the keys that the operator has configured, and whose stored value differs."""
+        configured = self._options.settings
+        defaults = (DEFAULTS, msgspec.structs.replace(DEFAULTS, min_quorum=self._options.expected_servers))
+        return [
+            f"autopilot.{name}"
+            for name in configured.__struct_fields__
+            if getattr(configured, name) not in (getattr(each, name) for each in (self.settings, *defaults))
+        ]
 
     async def _run_pass(self, observations: Sequence[Observation]) -> None:
         settings = self.settings
