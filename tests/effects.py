@@ -28,6 +28,8 @@ from discovery.config.schema import DEPRECATED_KEYS, Effect, known_keys
 _ROOT: Final = Path(__file__).parents[1]
 _MERGING_LINE: Final = "    settings = replace_deprecated_keys(merged)\n"
 """Line of `config/load.py` after which all sources are merged, and each key has its current name."""
+_ADJUSTING_LINE: Final = "        settings = settings | adjust(settings)\n"
+"""Line after which features have added the settings that follow from their files."""
 
 
 def list_applied_keys() -> list[str]:
@@ -62,9 +64,11 @@ def _list_settings(marks: Iterable[Any]) -> Iterator[str]:
 def _is_key_noticed(source: Path, key: str) -> bool:
     """Return whether a test of `key` fails if the copy of the source in the folder `source` ignores the key."""
     text = (_ROOT / "src/discovery/config/load.py").read_text()
-    assert _MERGING_LINE in text, "config/load.py has changed. Adapt _MERGING_LINE."
     changed = source / "discovery/config/load.py"
-    changed.write_text(text.replace(_MERGING_LINE, f"{_MERGING_LINE}    settings.pop({key!r}, None)\n"))
+    for line in (_MERGING_LINE, _ADJUSTING_LINE):
+        assert line in text, "config/load.py has changed. Adapt the lines at the top of this file."
+        text = text.replace(line, f"{line}    settings.pop({key!r}, None)\n")
+    changed.write_text(text)
     # Python would take the compiled module of the previous key if the size and the second are the same.
     for compiled in changed.parent.glob("__pycache__/load.*"):
         compiled.unlink()

@@ -199,6 +199,7 @@ def test_blocking_query_on_follower_wakes_only_for_its_key(cluster: Cluster) -> 
     assert body
 
 
+@pytest.mark.effect_of("raft_snapshot_threshold", "raft_trailing_logs")
 def test_late_follower_catches_up_from_snapshot(tmp_path: Path) -> None:
     flags = ['-hcl=raft_snapshot_threshold = 50 raft_snapshot_interval = "200ms" raft_trailing_logs = 10']
     with running(Cluster(tmp_path, 3, flags=flags)) as cluster:

@@ -51,6 +51,7 @@ def run(server: Agent, command: str, *arguments: str, stdin: str = "") -> str:
     return result.out
 
 
+@pytest.mark.effect_of("config_entries.bootstrap")
 def test_reload_creates_only_missing_bootstrap_entries(server: Agent, folder: Path) -> None:
     call(server, "PUT", "config", {"Kind": "service-router", "Name": "needs-http", "Meta": {"changed": "yes"}})
     (folder / "z.hcl").write_text('config_entries { bootstrap { kind = "mesh" colour = 1 } }')

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from dnslib import DNSRecord
 
 from .agents import TIMEOUT_SECONDS, Agent, Cluster, current_back_end, fresh_address, running, until
@@ -43,6 +44,7 @@ def read_applied_index(server: Agent) -> int:
     return int(server.http("GET", "/v1/agent/self")["Stats"]["raft"]["applied_index"])
 
 
+@pytest.mark.effect_of("read_replica")
 def test_read_replicas_share_dns_port_and_serve_without_leader(tmp_path: Path) -> None:
     address = fresh_address()
     with run_replicas(tmp_path, address) as (voter, *replicas):

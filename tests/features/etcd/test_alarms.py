@@ -9,6 +9,7 @@ from tests.cluster.agents import Agent
 from .helpers import Client, etcdctl, run_etcd_agent
 
 
+@pytest.mark.effect_of("etcd.enabled", "etcd.quota_backend_bytes")
 def test_full_store_recovers_with_compact_defrag_and_disarm(tmp_path: Path) -> None:
     with run_etcd_agent(tmp_path, "quota_backend_bytes = 5000") as agent, Client(agent.address) as client:
         address, value = agent.address, "x" * 3000

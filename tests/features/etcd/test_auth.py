@@ -167,6 +167,7 @@ def test_real_etcd_enforces_the_users_of_our_snapshot(cluster: Cluster, tmp_path
         assert DENIED in etcdctl(address, f"--user=ann:{PASSWORD}", "get", "secret", succeeds=False)
 
 
+@pytest.mark.effect_of("etcd.bcrypt_cost")
 def test_files_contain_no_password_or_token(cluster: Cluster, root: Client) -> None:
     root.call("UserList")
     contents = [path.read_bytes() for path in cluster.leader().log_file.parent.rglob("*") if path.is_file()]
@@ -175,6 +176,9 @@ def test_files_contain_no_password_or_token(cluster: Cluster, root: Client) -> N
 
 
 @pytest.mark.parametrize("names_user", [True, False])
+@pytest.mark.effect_of(
+    "etcd.listen_client_urls", "etcd.cert_file", "etcd.key_file", "etcd.trusted_ca_file", "etcd.client_cert_auth"
+)
 def test_certificate_names_the_user_only_with_client_cert_auth(tmp_path: Path, names_user: bool) -> None:
     authority = Authority(tmp_path)
     certificate, key = authority.issue("ann")

@@ -169,6 +169,7 @@ def test_without_peer_tls_a_server_can_move_but_its_id_gives_another_host_nothin
             until(lambda: re.search(rf"server address changed.*{moved.address}:2380", read_logs()), "the new address", 120)
 
 
+@pytest.mark.effect_of("etcd.exchange_gossip_keys", "etcd.require_member_add")
 def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_path: Path) -> None:
     authority, cluster = Authority(tmp_path), {"a": fresh_address(), "b": fresh_address()}
     first, second = (create_member(tmp_path, name, cluster, authority) for name in cluster)

@@ -52,6 +52,7 @@ def count_creations(*members: Member) -> int:
 
 
 @pytest.mark.parametrize("has_names", [False, True], ids=["addresses", "names"])
+@pytest.mark.effect_of("etcd.initial_cluster")
 def test_majority_serves_and_a_late_member_joins_despite_authentication(
     tmp_path: Path, hosts: dict[str, str], has_names: bool
 ) -> None:

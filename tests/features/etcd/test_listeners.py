@@ -56,6 +56,7 @@ def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path)
             agent.kill()
 
 
+@pytest.mark.effect_of("etcd.max_conns_per_client")
 def test_limit_for_one_client_and_end_of_its_streams(tmp_path: Path) -> None:
     with run_agent(tmp_path, "one", "-dev", etcd_flag("max_conns_per_client = 1")) as agent, Client(agent.address) as client:
         stream = client.open("LeaseKeepAlive")

@@ -91,6 +91,7 @@ def test_recovery_removes_the_added_members_that_did_not_survive(members: list[M
     assert second.list_members()["c"]["ID"] == third.list_members()["c"]["ID"]
 
 
+@pytest.mark.effect_of("etcd.force_new_cluster")
 def test_flag_that_stays_set_keeps_the_members_that_were_added_since(members: list[Member]) -> None:
     survivor, second, third = members
     survivor.wait_for("cluster/member/add", peerURLs=["http://127.0.0.1:1"], isLearner=True)

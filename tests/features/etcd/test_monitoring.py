@@ -79,6 +79,7 @@ def fetch_health_pages(address: str, port: int = ETCD_PORT) -> dict[str, tuple[i
     return {request: (status, sorted(body.split("\n"))) for request, (status, body) in pages.items()}
 
 
+@pytest.mark.effect_of("etcd.listen_metrics_urls", "etcd.metrics")
 def test_metrics_count_calls_and_operations(agent: Agent, client: Client) -> None:
     client.call("Put", key=b"first")
     before = scrape(agent.address)

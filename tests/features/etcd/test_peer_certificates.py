@@ -33,6 +33,9 @@ def certify(member: Member, authority: Authority, server_name: str, client_name:
 
 
 @pytest.mark.parametrize(("kind", "allowed"), [("cn", "other,peer"), ("hostname", "other.example,PEER.example")])
+@pytest.mark.effect_of(
+    "etcd.peer_cert_allowed_cn", "etcd.peer_cert_allowed_hostname", "etcd.peer_client_cert_file", "etcd.peer_client_key_file"
+)
 def test_only_members_with_an_allowed_name_connect(tmp_path: Path, back_end: BackEnd, kind: str, allowed: str) -> None:
     authority = Authority(tmp_path)
     with create_members(tmp_path, 3, "https") as (first, second, third):

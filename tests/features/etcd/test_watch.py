@@ -132,6 +132,7 @@ def test_a_slow_client_gets_all_events_before_the_progress_response(client: Clie
         assert (progress.watch_id, progress.header.revision) == (-1, newest)
 
 
+@pytest.mark.effect_of("etcd.watch_progress_notify_interval")
 def test_progress_is_not_reported_before_the_start_revision(client: Client) -> None:
     start = put(client, b"other") + 5
     stream = watch(client, b"quiet", start_revision=start, progress_notify=True)

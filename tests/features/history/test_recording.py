@@ -82,6 +82,7 @@ def test_life_of_a_check_and_its_service_is_recorded(server: Agent) -> None:
     assert {path.stat().st_mode & 0o777 for path in server.data_dir.glob("history.db*")} == {0o600}
 
 
+@pytest.mark.effect_of("history.retention", "history.kv_prefixes")
 def test_values_and_deleted_trees_of_the_chosen_keys_are_recorded(server: Agent) -> None:
     query, rows = "action, value, flags FROM kv WHERE key = 'config/inner/a' ORDER BY time", []
     put(server, "kv/other", b"secret")
@@ -255,3 +256,14 @@ def test_rollback_refuses_a_value_with_a_flipped_bit(tmp_path: Path) -> None:
             assert "a version of the key 'config/db' is damaged" in result.err
             assert "9000" not in result.out
         assert agent.get("config/db") == b"pool-size=5"
+
+
+@pytest.mark.effect_of("history.max_rows", "history.max_bytes")
+@pytest.mark.parametrize(("limit", "value_bytes"), [("max_rows = 20", 1), (f"max_bytes = {16 << 20}", 500_000)])
+def test_oldest_versions_are_removed_at_a_limit(tmp_path: Path, limit: str, value_bytes: int) -> None:
+    with run_agent(tmp_path, "limited", *SERVER, HISTORY, f"-hcl=history {{ {limit} }}") as agent:
+        for number in range(40):
+            put(agent, f"kv/config/key?flags={number}", bytes(value_bytes))
+            wait_for(agent, "flags FROM kv ORDER BY id DESC LIMIT 1", [(str(number),)])
+        wait_for(agent, "count(*) FROM kv WHERE flags = '0'", [(0,)])
+        assert (agent.data_dir / "history.db").stat().st_size <= 16 << 20

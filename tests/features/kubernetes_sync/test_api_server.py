@@ -38,6 +38,7 @@ async def watch_from_start(kubeconfig: Path) -> None:
         await api.watch(Service, "1", ignore)
 
 
+@pytest.mark.effect_of("kubernetes_sync.kubeconfig")
 def test_agent_follows_api_server_with_least_permissions(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "server")
     agent.program = [sys.executable, "-c", WITHOUT_HOME]

@@ -38,6 +38,7 @@ def read_metric(agent: Agent, name: str) -> float:
     return float(re.findall(rf"^consul_kubernetes_sync_{name}\w* (\S+)", text, re.MULTILINE)[0])
 
 
+@pytest.mark.effect_of("kubernetes_sync.enabled", "kubernetes_sync.token_file", "pod.probe_port")
 def test_catalog_follows_through_revocation_election_and_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kubernetes, token = Kubernetes(), tmp_path / "token"
     monkeypatch.setattr(feature, "connect", FakeApi(kubernetes).connect)

@@ -113,6 +113,7 @@ def test_create_and_delete_under_writes_lose_nothing(cluster: RangeCluster) -> N
         until(lambda: not (list_range_processes(server) or list_replica_directories(server)), "the end of the range")  # noqa: B023
 
 
+@pytest.mark.effect_of("ranges.merge_after")
 def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
     agent, value = cluster.followers()[0], bytes(20 << 10)
 
@@ -163,6 +164,7 @@ def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
     assert agent.http("GET", "/v1/kv/t/?keys") == [*later, *written]
 
 
+@pytest.mark.effect_of("ranges.repair_after")
 def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
     """One cluster serves all steps, because its start takes most of the time."""
     with run_ranges(RangeCluster(tmp_path, 5, settings='repair_after = "2s"'), "vault/") as cluster:

@@ -127,6 +127,7 @@ def test_older_replica_of_a_server_without_its_main_log_does_not_vote(tmp_path: 
         assert read_values(changed) == VALUES
 
 
+@pytest.mark.effect_of("ranges.data_dir")
 def test_server_without_its_log_does_not_start_if_it_cannot_list_its_replicas(tmp_path: Path) -> None:
     """They would be trusted as soon as they are readable. A loop of links stands for missing permissions, which root ignores."""
     root = tmp_path / "disk"

@@ -156,6 +156,7 @@ def test_process_that_starts_with_an_unusable_key_has_the_certificate_of_its_age
         key_file.write_bytes(key)
 
 
+@pytest.mark.effect_of("sql.max_connections")
 def test_connections_above_the_limit_are_refused(limited: SqlAgent) -> None:
     with limited.connect(), configured(limited, "sql { max_connections = 1 }"), RawClient(limited) as client:
         assert find_state(client.log_in(limited.token)) == "53300"
@@ -193,6 +194,7 @@ def test_operator_can_connect_and_see_who_holds_the_connections(limited: SqlAgen
         until(lambda: len(connection.execute(holders.encode()).fetchall()) == 1, "the other tokens to disappear")
 
 
+@pytest.mark.effect_of("sql.idle_timeout", "sql.idle_transaction_timeout")
 def test_idle_connections_end_unless_they_listen(limited: SqlAgent) -> None:
     timeouts = 'sql { idle_timeout = "1s" idle_transaction_timeout = "1s" }'
     with configured(limited, timeouts), RawClient(limited) as listener, RawClient(limited) as idle, RawClient(limited) as opened:
@@ -203,6 +205,23 @@ def test_idle_connections_end_unless_they_listen(limited: SqlAgent) -> None:
         assert [find_state(client.exchange(b"")) for client in (idle, opened)] == ["57P05", "25P03"]
         assert find_state(listener.exchange(encode(b"Q", "SET idle_session_timeout = '1h'"))) == "22023"
         assert limited.get("idle") is None
+
+
+@pytest.mark.effect_of("sql.statement_timeout")
+def test_statement_is_cancelled_after_the_configured_time(limited: SqlAgent) -> None:
+    with configured(limited, 'sql { statement_timeout = "200ms" }'), RawClient(limited) as client:
+        client.log_in(limited.token)
+        assert b"200ms" in client.exchange(encode(b"Q", "SHOW statement_timeout"))[b"D"]
+        assert find_state(client.exchange(encode(b"Q", ENDLESS))) == "57014"
+
+
+@pytest.mark.effect_of("sql.max_memory")
+def test_statement_that_needs_more_than_the_configured_memory_fails(attacked: SqlAgent) -> None:
+    """It would fit into the default."""
+    statement = "SELECT length(string_agg(repeat('x', 10000), '')) FROM generate_series(1, {})"
+    assert attacked.query(statement.format(100)) == [(1_000_000,)]
+    with pytest.raises(psycopg.OperationalError):
+        attacked.query(statement.format(13000))
 
 
 def test_statements_above_the_limit_of_a_token_wait(limited: SqlAgent) -> None:

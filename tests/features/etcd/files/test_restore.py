@@ -220,6 +220,7 @@ def test_restored_folder_is_refused_if_wal_dir_has_earlier_logs(backup: Path, tm
             EtcdFolder(f"{tmp_path}/data", f"{tmp_path}/wal").check()
 
 
+@pytest.mark.effect_of("etcd.has_restored_folder")
 def test_leader_without_a_folder_lets_the_restored_member_take_over(tmp_path: Path) -> None:
     file, addresses = tmp_path / "backup.db", [fresh_address() for _ in range(3)]
     file.write_bytes(add_digest(build_file({b"key": encode_put(2, b"a", b"saved"), b"meta": {}}, 4096)))
