@@ -221,7 +221,7 @@ Services and checks:
   check_update_interval: Approximate delay before the catalog gets the new output of a check with an unchanged status.
   check_output_max_size: Size in bytes to which the output of a check is shortened.
   discard_check_output: Whether the output of checks is dropped, which saves writes.
-  enable_agent_tls_for_checks: Whether checks use the agent's authorities and certificate.
+  enable_agent_tls_for_checks: Whether checks use the agent's authorities and certificate, also one from `auto_encrypt`.
 
 DNS:
   domain: Domain of the names that the agent resolves.
@@ -309,7 +309,7 @@ Access control:
 
 TLS:
   ca_file: PEM file with the trusted certificate authorities.
-  ca_path: Folder of PEM files with trusted certificate authorities.
+  ca_path: Folder of PEM files with trusted certificate authorities, if `ca_file` is not set.
   cert_file: PEM file with the agent's [certificate](certificates.md).
   key_file: PEM file with the private key of `cert_file`.
   verify_incoming: Whether the server port and HTTPS require client certificates.
@@ -318,7 +318,7 @@ TLS:
   verify_outgoing: Whether connections to servers require TLS and a trusted certificate.
   verify_server_hostname: Whether servers need a certificate for `server.DATACENTER.DOMAIN`. Implies `verify_outgoing`.
   verify_raft_hostname: Whether `verify_incoming` requires server certificates for Raft.
-  tls_min_version: Oldest accepted TLS version.
+  tls_min_version: Oldest accepted TLS version. Versions before 1.2 are always refused.
   tls_cipher_suites: Cipher suites for TLS up to 1.2, separated by commas. Defaults to a built-in list.
   tls.internal_rpc.ca_file: File with the trusted authorities for the server port. Defaults to `ca_file`.
   tls.internal_rpc.ca_path: Folder with the trusted authorities for the server port. Defaults to `ca_path`.

@@ -14,8 +14,11 @@ from .schema import DEPRECATED_KEYS, known_keys
 from .tree import ConfigError
 
 COMMAND_LINE: Final = "command line"
-_ENABLES_ACL: Final = "acl_datacenter"
-"""This key enables ACLs unless `acl.enabled` is set, as in Consul."""
+_IMPLIED: Final = {
+    "acl_datacenter": ("acl.enabled", "ACLs"),
+    "acl_replication_token": ("acl.enable_token_replication", "token replication"),
+}
+"""Deprecated keys that turn another key on unless that is set, as in Consul."""
 _DEV: Final = "-dev"
 _DEV_GOSSIP_SETTINGS: Final = {"gossip_interval": 0.1, "probe_interval": 0.1, "probe_timeout": 0.1, "suspicion_mult": 3}
 _DEV_SETTINGS: Final[Mapping[str, object]] = {
@@ -57,8 +60,9 @@ def merge(sources: Iterable[Settings]) -> Settings:
 def replace_deprecated_keys(settings: Settings) -> Settings:
     """Replace deprecated keys by their successors. If a successor is set itself, its own value is used."""
     replacements = {DEPRECATED_KEYS[key]: setting for key, setting in settings.items() if key in DEPRECATED_KEYS}
-    if _ENABLES_ACL in settings:
-        replacements["acl.enabled"] = Setting(True, f"{settings[_ENABLES_ACL].location}; {_ENABLES_ACL} enables ACLs")
+    for key, (implied, subject) in _IMPLIED.items():
+        if key in settings:
+            replacements.setdefault(implied, Setting(True, f"{settings[key].location}; {key} enables {subject}"))
     return replacements | {key: setting for key, setting in settings.items() if key not in DEPRECATED_KEYS}
 
 

@@ -17,6 +17,7 @@ from .decode import Settings
 from .features import find_functions
 from .options import Options
 from .schema import DEPRECATED_KEYS, Effect, known_keys
+from .security_warnings import find_security_warnings
 
 _DNS_LABEL: Final = re.compile(r"[A-Za-z0-9-]+")
 _MAX_DNS_LABEL_LENGTH: Final = 63
@@ -42,6 +43,7 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     yield from _check_server_address(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options, settings)
+    yield from find_security_warnings(options, settings)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
     for number, definition in enumerate(options.services):

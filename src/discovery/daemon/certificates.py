@@ -98,6 +98,9 @@ class Certificates:
         for interface in (contexts.https, contexts.grpc):
             if interface.incoming is not None and interface.options.awaits_certificate:
                 load_issued_certificate(interface.incoming, issued.certificate, issued.key)
+        if contexts.checks.lacks_certificate:
+            for context in contexts.checks.create_all():
+                load_issued_certificate(context, issued.certificate, issued.key)
 
     @property
     def files(self) -> FileVersions:

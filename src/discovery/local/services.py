@@ -385,6 +385,7 @@ class LocalState:
             self._keep_as_duplicate(previous)
         stored = self._states.load_valid(spec) if previous is None else None
         status, output = stored or _find_initial_result(spec, previous, restored)
+        output = "" if self._settings.discard_check_output else output
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
             _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
         check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)

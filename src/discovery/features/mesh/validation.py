@@ -19,6 +19,7 @@ from .ca.settings import (
     VAULT,
     InvalidSettings,
     describe_missing_hvac,
+    find_unknown,
     parse_settings,
     refuse_misplaced_key,
     to_api_names,
@@ -75,3 +76,12 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
             yield f"config_entries.bootstrap[{number}]: {refusal if found.is_protection else found}"
     if not options.server and any(key.startswith("connect.ca_") for key in settings):
         yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."
+    elif not options.connect.enabled and any(key.startswith("connect.ca_") for key in settings):
+        yield "connect.ca_provider and connect.ca_config have no effect with connect.enabled = false"
+    else:
+        provider = options.connect.ca_provider
+        for name in options.connect.ca_config:
+            (api_name,) = to_api_names({name: None})
+            # Consul 1.8 stores a rotation period by default, so it counts as known.
+            if api_name == "RotationPeriod" or find_unknown({api_name: None}, provider):
+                yield f'connect.ca_config: {name} has no effect with the provider "{provider}". Correct its name, or remove it.'

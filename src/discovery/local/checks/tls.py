@@ -39,11 +39,14 @@ class TlsContexts:
                 raise RequestFailed(f"TLS files of the agent can't be used for checks: {error}") from None
         return self._contexts[key]
 
-    def create_all(self) -> None:
-        """Create all contexts now, so that all use the same version of the files. Raises `RequestFailed`."""
-        for skip_verify in (False, True):
-            for http2 in (False, True):
-                self.context(CheckSpec(tls_skip_verify=skip_verify), http2=http2)
+    def create_all(self) -> list[ssl.SSLContext]:
+        """Create and return all contexts, so that all use the same version of the files. Raises `RequestFailed`."""
+        return [self.context(CheckSpec(tls_skip_verify=skip), http2=http2) for skip in (False, True) for http2 in (False, True)]
+
+    @property
+    def lacks_certificate(self) -> bool:
+        """Whether checks must present the agent's certificate, which is not in a file."""
+        return self._agent is not None and not self._agent.cert_file
 
     def _create(self, skip_verify: bool, http2: bool) -> ssl.SSLContext:
         agent = self._agent or AgentTls()
