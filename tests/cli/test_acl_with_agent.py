@@ -106,6 +106,7 @@ def test_audit_log_names_the_token_of_each_request(protected_agent: Agent, opera
     assert operator.token not in file.read_text()
 
 
+@pytest.mark.effect_of("acl.mode")
 def test_running_cluster_gets_policies_from_report_mode(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "node1", "-server", "-bootstrap-expect=1")
     agent.flags += (f"-hcl={SETTINGS}", '-hcl=acl { mode = "report" }')

@@ -205,6 +205,7 @@ def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(shared_cluster:
     assert [agent.status_of("GET", path)[0] for path in paths[:6:2]] == [200, 403, 403]
 
 
+@pytest.mark.effect_of("acl.enable_token_persistence", "acl.tokens.agent_master")
 def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
     client, server = cluster.clients[0], cluster.servers[0]
     _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')

@@ -59,6 +59,7 @@ def count_running(agent: Agent) -> int:
     return int(re.findall(r"external_checks_running (\d+)", text)[0])
 
 
+@pytest.mark.effect_of("enable_external_checks", "external_checks_allow_local")
 def test_only_network_checks_of_external_nodes_run(server: Agent, tmp_path: Path) -> None:
     script = {"ScriptArgs": ["touch", str(tmp_path / "executed")]}
     http = {"HTTP": f"http://{server.address}:8500/v1/status/leader", "Header": {"Authorization": ["Basic eDp5"]}}

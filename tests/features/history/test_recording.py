@@ -106,6 +106,7 @@ def test_command_with_more_transitions_than_the_feed_gives_a_gap_and_all_states(
     assert select(server, "tables FROM gaps WHERE reason = 'too_many_changes'") == [("checks catalog",)]
 
 
+@pytest.mark.effect_of("acl.tokens.history")
 def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: Path) -> None:
     rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
     rules += ' operator = "read"'

@@ -58,6 +58,7 @@ def wait_for(file: Path, text: str, count: int = 1) -> list[Any]:
     return until(read, f"{text} in {file.name}")
 
 
+@pytest.mark.effect_of("watches")
 def test_every_watch_type_reports_its_data(agent: Agent, tmp_path: Path) -> None:
     cases: dict[str, tuple[dict[str, Any], str]] = {
         "key": ({"key": "/app/a b"}, '{"Key":"app/a b"'),
