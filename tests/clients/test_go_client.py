@@ -23,6 +23,7 @@ EXPECTED_FAILURES = {
         "TestAPI_Peering_GenerateToken_Read_Establish_Delete": NO_PEERING,
         "TestAPI_Peering_List": NO_PEERING,
         "TestAPI_RawV2ExportedServices": NO_PEERING,
+        "TestAPI_ConfigEntries_IngressGateway": "stores TLS.SDS, a protection that proxies lack, which is refused as intended",
         "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
     },
     "github.com/hashicorp/consul/api/watch": {},

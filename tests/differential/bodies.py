@@ -87,8 +87,8 @@ VALUES: Final[dict[str, Choice]] = {
     "ExposePath.Protocol": words("http http2 | tcp"),
     "AccessLogs.Type": words("stdout stderr | file x"),
     "JSONFormat": Choice(('{"a": "b"}',), ("{",)),
-    "EnvoyExtension.Name": words("builtin/lua | x"),
-    "Arguments": Choice(({"ProxyType": "connect-proxy", "Listener": "inbound", "Script": "-- nothing"},)),
+    "EnvoyExtension.Name": words("builtin/aws/lambda"),
+    "Arguments": Choice(({"ARN": "arn:aws:lambda:us-east-1:111111111111:function:a"},)),
     **_for_each("ConsulVersion EnvoyVersion", Choice((">= 1.0.0",), ("x",))),
     # --- Keys, sessions and queries ---
     "Key": KEYS,
@@ -126,7 +126,6 @@ VALUES: Final[dict[str, Choice]] = {
     **_for_each("Hosts Hostname Hostnames Addresses", words("a.example.com b.example.com | *.example.com * 127.0.7.1 a:80")),
     **_for_each("TLSMinVersion TLSMaxVersion MinVersion MaxVersion", words("TLSv1_2 TLSv1_3 TLS_AUTO | x")),
     **_for_each("BalanceInboundConnections BalanceOutboundConnections", words("exact_balance | x")),
-    **_for_each("EnvoyListenerJSON EnvoyClusterJSON", words("{}")),
     "ResolverSubset.Filter": Choice(("Service.Meta.k == a", "a in Service.Tags"), ("Service.Meta.v ==", "X == 1")),
     "Action": words("allow deny | x"),
     "SourceIntention.Type": words("consul | x"),
@@ -185,7 +184,7 @@ NEEDED: Final = _set("""
     PermissionHeader.Name Providers ProviderReference.Name JSONWebKeySet URI NamedLocation.Name HeaderLocation.Name HeaderName
     ExportedServices.Services ExportedService.Name Consumers ServiceConsumer.Peer APIGatewayListener.Name APIGatewayListener.Port
     APIGatewayListener.Protocol Parents EntryReference.Name RouteService.Name HTTPRouteService.Name HTTPRoute.Rules
-    HeaderMatch.Match HeaderMatch.Name QueryMatch.Match QueryMatch.Name PathMatch.Match PathMatch.Value CertResource
+    HeaderMatch.Match HeaderMatch.Name QueryMatch.Match QueryMatch.Name PathMatch.Match PathMatch.Value
 """)
 """Fields that nearly every request has, because most requests are invalid without them."""
 FREQUENT: Final = _set("""
@@ -219,8 +218,10 @@ NOT_SENT: Final = _set("""
     DeregisterRequest.Datacenter LockDelay ReceivedBy
     ScriptArgs Args DockerContainerID Shell OSService
     Namespace Partition DestinationNamespace DestinationPartition SamenessGroup
+    EnvoyExtension.Required EnvoyListenerJSON EnvoyClusterJSON JWT SDS
 """)
-"""Fields that the programs fill in, that the sequences set themselves, that run programs, or that only Consul Enterprise has."""
+"""Fields that the programs fill in, that the sequences set themselves, that run programs, that only Consul Enterprise has, or
+that ask for a protection which we refuse to add."""
 _AFTER_1_16: Final = _set("""
     Proxy.MutualTLSMode HealthCheck.Interval HealthCheck.Timeout InitialDelay StartupGrace HoldDown PanicThreshold SwitchedBy
     StatusChangedAt Ports LocalServicePorts DestinationPort AI SessionName ServiceSpec.Locality TemplatedPolicies AclToken.Name

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from discovery.features.migration.snapshot.releases import Release
+from tests.cluster.protections import storing_protections
 
 from ..cluster.agents import Agent, Cluster, fresh_address, running, until
 from ..cluster.watching import watch_one_change
@@ -163,6 +164,7 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
 
 def test_consul_client_denies_intentions_whose_conditions_it_lacks(tmp_path: Path) -> None:
     with (
+        storing_protections(),
         run_agent(Agent(tmp_path, "ours", "-server", "-bootstrap")) as server,
         run_agent(ConsulAgent(tmp_path, "real", f"-retry-join={server.address}")) as consul,
     ):

@@ -9,6 +9,7 @@ import pytest
 
 from tests.cli.programs import run
 from tests.cluster.agents import Agent, until
+from tests.cluster.protections import storing_protections
 from tests.cluster.test_acl_datacenters import MANAGEMENT, call
 from tests.cluster.test_mesh_datacenters import create_servers, is_allowed, send, wait_for_same_root
 from tests.cluster.test_replaced_primary import operate, restore, save, started
@@ -154,7 +155,7 @@ def test_copies_stay_if_consul_hides_them_from_the_token(consul_first: tuple[Age
 @pytest.fixture(scope="module")
 def ours_first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
     primary, secondary = create_servers(tmp_path_factory.mktemp("ours-first"), ACL)
-    with started(primary):
+    with storing_protections(), started(primary):
         wait_for_access(primary, MANAGEMENT, is_granted=True)
         send(primary, "PUT", "config", HTTP)
         with started(consul := as_consul(secondary)):

@@ -22,6 +22,7 @@ from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.consul_servers import CALLS
 from discovery.wire import archive, consul_forms, consul_intentions
 from tests.cluster.agents import Agent, background
+from tests.cluster.protections import storing_protections
 from tests.features.migration.snapshot.archives import MESH
 from tests.schema import SCHEMA
 
@@ -125,7 +126,7 @@ async def test_jwt_requirement_is_not_written_to_a_release_without_it() -> None:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    with run_agent(Agent(tmp_path_factory.mktemp("primary"), "s", "-server", "-bootstrap")) as agent:
+    with storing_protections(), run_agent(Agent(tmp_path_factory.mktemp("primary"), "s", "-server", "-bootstrap")) as agent:
         assert change(agent, "proxy-defaults", pack({"Name": "global", "Config": {"protocol": "http"}})) is True
         yield agent
 

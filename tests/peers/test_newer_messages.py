@@ -14,6 +14,7 @@ from discovery.transport.connection_types import RPC
 from discovery.transport.rpc import consul_servers
 from discovery.wire import consul_forms, msgpack_rpc
 from tests.cluster.agents import Agent
+from tests.cluster.protections import storing_protections
 from tests.transport.rpc.helpers import RawConnection
 
 from .test_consul import run_agent
@@ -39,7 +40,7 @@ def unpack(data: bytes) -> list[Any]:
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     acl = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" default = "{ROOT}" }} }}'
-    with run_agent(Agent(tmp_path_factory.mktemp("server"), "s", "-server", "-bootstrap", acl)) as agent:
+    with storing_protections(), run_agent(Agent(tmp_path_factory.mktemp("server"), "s", "-server", "-bootstrap", acl)) as agent:
         yield agent
 
 

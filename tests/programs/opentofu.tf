@@ -413,15 +413,6 @@ resource "consul_config_entry_service_router" "this" {
 resource "consul_config_entry_service_intentions" "this" {
   name = consul_config_entry_service_defaults.plain.name
   meta = local.meta
-  jwt {
-    providers {
-      name = consul_config_entry.this["jwt-provider"].name
-      verify_claims {
-        path  = ["role"]
-        value = "admin"
-      }
-    }
-  }
   sources {
     name        = "web"
     type        = "consul"

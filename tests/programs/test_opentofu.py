@@ -30,7 +30,7 @@ LEFT_OUT = {
     "consul_peering_token": "peering",
     "consul_peerings": "peering",
 }
-"""Reason by type of resource or data source."""
+"""Reason by type of resource or data source. The block `jwt` of intentions is left out too: the servers refuse to add it."""
 KINDS = (
     *("proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router", "service-intentions"),
     *("ingress-gateway", "terminating-gateway", "jwt-provider", "mesh"),

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.cluster.agents import Cluster, running, until
+from tests.cluster.protections import storing_protections
 from tests.features.mesh.proxy.builtin import Host, Proxy, echoes, fresh_port
 from tests.features.mesh.proxy.test_builtin_proxy import create_context
 from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
@@ -32,7 +33,7 @@ class Setup(NamedTuple):
 @pytest.fixture(scope="module")
 def shared_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setup]:
     cluster = Cluster(tmp_path_factory.mktemp("builtin"), 1, clients=1, flags=(ACL, "-hcl=connect { enabled = true }"))
-    with running(cluster), contextlib.ExitStack() as stack:
+    with storing_protections(), running(cluster), contextlib.ExitStack() as stack:
         host, mesh = Host(cluster.clients[0], stack, MANAGEMENT_TOKEN), Mesh(cluster.clients[0])
         mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "api", "Sources": ALLOW_WEB})
         mesh.write("jwt-provider", "login", Issuer="a", JSONWebKeySet={"Local": {"Filename": "keys.json"}})
@@ -124,12 +125,3 @@ def test_connections_are_limited(setup: Setup, name: str, fields: dict) -> None:
             until(lambda: echoes(connections.enter_context(setup.host.connect(TO_API))), "the first connection")
             setup.host.wait_until_denied(TO_API)
         setup.host.wait_until_allowed(TO_API)
-
-
-@pytest.mark.parametrize(
-    ("kind", "fields"), [("control-plane-request-limit", {"Mode": "enforcing"}), ("rate-limit", {"Config": {"ReadRate": 1}})]
-)
-def test_request_limit_without_effect_is_named_in_a_warning(setup: Setup, kind: str, fields: dict) -> None:
-    setup.mesh.write(kind, "global", **fields)
-    log = setup.cluster.servers[0].log
-    until(lambda: any("has no effect" in line and f"kind={kind}" in line for line in log().splitlines()), "the warning")

@@ -23,7 +23,7 @@ NODES = [NODE] * 6 + ["C1", "other"]
 NAMES = ["shop", "shop", "shop", "SHOP", "shop-db", "orders", "Orders", "vault", "VAULT", "ΟΣΟ", "οσο", "*"]
 IDS = ["", "", "shop", "new", "NEW", "o1", "O1", "vault", "shop-sidecar-proxy"]
 CHECK_IDS = ["", "new", "NEW", "service:shop", "service:o1", "SERVICE:O1", "disk", "DISK"]
-CONFIGS: list[Json] = [{}] * 5 + [{"protocol": "http"}, {"envoy_tracing_json": "{}"}, {"EnvoyClusterJSON": "{}"}]
+CONFIGS: list[Json] = [{}] * 5 + [{"protocol": "http"}, {"envoy_tracing_json": "{}"}, {"EnvoyTracingJSON": "{}"}]
 VERBS = ["set"] * 5 + ["delete"] * 3 + ["cas", "delete-cas"]
 SERVICES = {"shop": "shop", "o1": "orders", "vault": "vault"}
 """Names of the services that exist at first, by ID. Each has a check, and the node has the check `disk`."""

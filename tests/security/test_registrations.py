@@ -1,6 +1,7 @@
 """Attacks with registrations, on every path by which a service or check reaches an agent or the catalog."""
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -176,7 +177,8 @@ def upstream(config: object) -> dict[str, Any]:
 )
 def test_raw_envoy_settings_need_mesh_write(target: Target, proxy: dict[str, Any]) -> None:
     assert target.register_proxy("shop", proxy) == everywhere(403)
-    assert target.register_proxy("mesh", proxy) == everywhere(200)
+    is_protection = re.search("tpl|local_cluster|listener_?json|cluster_?json|builtin", json.dumps(proxy).lower())
+    assert target.register_proxy("mesh", proxy) == everywhere(400 if is_protection else 200)
 
 
 def test_gateway_needs_mesh_write_only_for_raw_settings(target: Target) -> None:
@@ -196,7 +198,7 @@ def test_gateway_needs_mesh_write_only_for_raw_settings(target: Target) -> None:
 )
 def test_raw_envoy_settings_in_service_defaults_need_mesh_write(target: Target, fields: dict[str, Any]) -> None:
     entry = {"Kind": "service-defaults", "Name": "shop-entry"}
-    assert [target.send("config", token, entry | fields) for token in ("shop", "mesh")] == [403, 200]
+    assert [target.send("config", token, entry | fields) for token in ("shop", "mesh")] == [403, 400]
     assert target.send("config", "shop", entry | {"Meta": {"envoy_tracing_json": "a"}}) == 200
 
 

@@ -173,7 +173,7 @@ def _write_entries(server: Agent, name: str) -> Sequence[str]:
         ("jwt-provider", name, {"Issuer": "a", "JSONWebKeySet": {"Remote": {"URI": "https://a.example/keys"}}}),
         ("sameness-group", name, {"Members": [{"Peer": "a"}]}),
         ("control-plane-request-limit", name, {"Mode": "disabled", "ReadRate": 100000, "WriteRate": 100000}),
-        ("rate-limit", "global", {"Config": {"ReadRate": 100000, "WriteRate": 100000}}),
+        ("rate-limit", "global", {"Config": {"Priority": True}}),
     ]
     for kind, entry_name, fields in entries:
         status, _, text = server.status_of("PUT", "/v1/config", {"Kind": kind, "Name": entry_name, **fields})

@@ -36,6 +36,7 @@ from discovery.model.records import (
 )
 from discovery.model.service_rules import CONNECT_PROXY
 from discovery.model.sizes import require_sizes
+from discovery.model.support import find_service_gaps, refuse_added_protections
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import fields
 
@@ -227,6 +228,8 @@ class LocalState:
         services = [create_node_service(service.spec) for service in prepared]
         refuse_mistakes(*services, *checks)
         permit(services, checks)
+        for new in services:
+            refuse_added_protections(find_service_gaps(new), find_service_gaps(self.registration(new.id)))
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
         for service in prepared:
             self._register(service)

@@ -240,12 +240,17 @@ def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
 
 def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> None:
     """Raise `InvalidRequest` if a write adds a protection. Those in `stored` may stay, change their values, or move in a list."""
-    added = [each for each in new if each.is_protection]
-    remaining = Counter(_fold_key(each.field) for each in stored if each.is_protection) if added else Counter()
-    for field, gap in added:
-        remaining[_fold_key(field)] -= 1
-        if remaining[_fold_key(field)] < 0:
-            raise InvalidRequest(f"{field} is not supported, so the write is refused. Otherwise {gap.effect.value}. {gap.reason}")
+    for field, gap in _find_added_protections(new, stored):
+        raise InvalidRequest(f"{field} is not supported, and cannot be added: with it, {gap.effect.value}. {gap.reason}")
+
+
+def _find_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> Iterator[Finding]:
+    if protections := [each for each in new if each.is_protection]:
+        remaining = Counter(_fold_key(each.field) for each in stored if each.is_protection)
+        for each in protections:
+            remaining[_fold_key(each.field)] -= 1
+            if remaining[_fold_key(each.field)] < 0:
+                yield each
 
 
 def _walk(gap: Gap, value: Any, steps: list[str], field: str) -> Iterator[tuple[str, Any]]:

@@ -1,5 +1,6 @@
 """Fields that are not implemented: a write gets a warning for one without effect, and an error if it adds a protection."""
 
+import contextlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.protections import storing_protections
 
 WARNING = "X-Discovery-Warning"
 
@@ -89,3 +91,151 @@ def test_definitions_in_files_cause_the_same_warnings(tmp_path: Path) -> None:
         assert "service web: Connect.SidecarService.Proxy.Config.envoy_new has no effect" in agent.log()
         assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy refuses all traffic" in agent.log()
         assert "config_entries.bootstrap[0]: Config.envoy_other has no effect" in agent.log()
+
+
+# --- Protections ---
+
+JWT = {"JWT": {"Providers": [{"Name": "login"}]}}
+SDS = {"TLS": {"SDS": {"ClusterName": "sds", "CertResource": "shop"}}}
+LUA = {"EnvoyExtensions": [{"Name": "builtin/lua"}]}
+REQUIRED = {"EnvoyExtensions": [{"Name": "builtin/property-override", "Required": True}]}
+LIMITS = {"RateLimits": {"InstanceLevel": {"RequestsPerSecond": 1000}}}
+ALLOW = {"Name": "web", "Action": "allow"}
+PERMISSION = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
+LISTENER = {"Name": "a", "Port": 80, "Protocol": "http"}
+INGRESS = {"Port": 80, "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["a.example"]}]}
+ENTRIES: list[tuple[str, str, dict[str, Any], str]] = [
+    ("proxy-defaults", "global", REQUIRED, "EnvoyExtensions[builtin/property-override]"),
+    ("proxy-defaults", "global", {"Config": {"EnvoyPublicListenerJSON": "{}"}}, "Config.EnvoyPublicListenerJSON"),
+    ("proxy-defaults", "global", {"Config": {"envoy_bootstrap_json_tpl": "{}"}}, "Config.envoy_bootstrap_json_tpl"),
+    ("service-defaults", "a", LUA, "EnvoyExtensions[builtin/lua]"),
+    ("service-defaults", "b", LIMITS, "RateLimits"),
+    ("service-defaults", "c", {"UpstreamConfig": {"Defaults": {"EnvoyListenerJSON": "{}"}}}, "Defaults.EnvoyListenerJSON"),
+    ("service-defaults", "d", {"UpstreamConfig": {"Overrides": [{"Name": "e", "EnvoyClusterJSON": "{}"}]}}, "[e].EnvoyCluster"),
+    ("service-intentions", "a", {"Sources": [ALLOW], **JWT}, "JWT"),
+    ("service-intentions", "api", {"Sources": [{"Name": "web", "Permissions": [PERMISSION | JWT]}]}, "[web].Permissions.JWT"),
+    ("ingress-gateway", "a", {"Listeners": [INGRESS], **SDS}, "TLS.SDS"),
+    ("ingress-gateway", "b", {"Listeners": [INGRESS | SDS]}, "Listeners[80].TLS.SDS"),
+    ("ingress-gateway", "c", {"Listeners": [INGRESS | {"Services": [INGRESS["Services"][0] | SDS]}]}, "Services[api].TLS.SDS"),
+    ("api-gateway", "a", {"Listeners": [LISTENER | {"Override": JWT}]}, "Listeners[a].Override.JWT"),
+    ("api-gateway", "b", {"Listeners": [LISTENER | {"Default": JWT}]}, "Listeners[a].Default.JWT"),
+    ("api-gateway", "c", {"Listeners": [LISTENER], "ExtAuthz": {"Enabled": True}}, "ExtAuthz"),
+    ("http-route", "a", {"Rules": [{"Filters": JWT}]}, "Rules.Filters.JWT"),
+    ("http-route", "b", {"Rules": [{"Services": [{"Name": "api", "Filters": {"ExtProc": [{"Mode": "a"}]}}]}]}, "ExtProc"),
+    ("tcp-route", "a", {"Services": [{"Name": "db", **SDS}]}, "Services[db].TLS.SDS"),
+    ("control-plane-request-limit", "a", {"Mode": "enforcing"}, "Mode"),
+    ("rate-limit", "global", {"Config": {"WriteRate": 0}}, "Config.WriteRate"),
+]
+PROXIES: list[tuple[dict[str, Any], str]] = [
+    (LUA, "Proxy.EnvoyExtensions[builtin/lua]"),
+    ({"Config": {"envoy_local_cluster_json": "{}"}}, "Proxy.Config.envoy_local_cluster_json"),
+    (
+        {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 9, "Config": {"envoy_listener_json": "{}"}}]},
+        "Proxy.Upstreams[db].Config.envoy_listener_json",
+    ),
+]
+
+
+def write(agent: Agent, kind: str, name: str, **fields: Any) -> None:
+    assert agent.http("PUT", "/v1/config", {"Kind": kind, "Name": name, **fields}) is True
+
+
+def prepare_entries(agent: Agent) -> None:
+    write(agent, "service-defaults", "api", Protocol="http")
+    write(agent, "jwt-provider", "login", JSONWebKeySet={"Local": {"JWKS": "e30="}})
+
+
+def assert_refused(agent: Agent, path: str, body: object, field: str) -> None:
+    status, _, text = agent.status_of("PUT", path, body)
+    assert status == 400, (path, body, text)
+    assert field in text.decode().partition(" is not supported, and cannot be added")[0]
+    assert b"cannot be added" in text
+
+
+def test_entry_that_adds_a_protection_is_refused(client: Agent) -> None:
+    prepare_entries(client)
+    before = client.http("GET", "/v1/config-entries")
+    for kind, name, fields, field in ENTRIES:
+        for path in ("/v1/config", "/v1/config?cas=0", "/v1/config-entries/validate"):
+            assert_refused(client, path, {"Kind": kind, "Name": name, **fields}, field)
+    assert_refused(client, "/v1/connect/intentions/exact?source=web&destination=api", {"Permissions": [PERMISSION | JWT]}, "JWT")
+    assert client.http("GET", "/v1/config-entries") == before
+
+
+def test_registration_that_adds_a_protection_is_refused(client: Agent) -> None:
+    for fields, field in PROXIES:
+        for path, body in list_registrations("refused", **fields):
+            assert_refused(client, path, body, field)
+    path, body = list_registrations("refused", **LUA)[2]
+    assert_refused(client, path, body | {"NodeMeta": {"consul-network-segment": ""}}, "builtin/lua")
+    assert "refused" not in str(client.http("GET", "/v1/agent/services"))
+    assert "refused" not in client.http("GET", "/v1/catalog/services")
+
+
+def test_secondary_datacenter_refuses_what_its_primary_one_would_store(tmp_path: Path) -> None:
+    flags = ("-server", "-bootstrap", '-hcl=primary_datacenter = "dc1"')
+    with run_agent(tmp_path, "s2", *flags, "-datacenter=dc2") as secondary:
+        assert_refused(secondary, "/v1/config", {"Kind": "service-defaults", "Name": "a", **LIMITS}, "RateLimits")
+
+
+def test_bootstrap_entry_with_a_protection_is_not_created(tmp_path: Path) -> None:
+    entry = 'kind = "proxy-defaults" name = "global" config { envoy_local_cluster_json = "{}" }'
+    with run_agent(tmp_path, "s1", "-server", "-bootstrap", f"-hcl=config_entries {{ bootstrap {{ {entry} }} }}") as server:
+        until(lambda: "envoy_local_cluster_json is not supported, and cannot be added" in server.log(), "the leader's error")
+        assert server.http("GET", "/v1/config/proxy-defaults") == []
+
+
+def test_restored_entries_can_be_rewritten_given_a_denial_and_deleted(tmp_path: Path) -> None:
+    entries = {(kind, name): fields for kind, name, fields, _ in ENTRIES}
+    with storing_protections(), run_agent(tmp_path, "earlier", "-server", "-bootstrap") as earlier:
+        prepare_entries(earlier)
+        for (kind, name), fields in entries.items():
+            write(earlier, kind, name, **fields)
+        snapshot = earlier.exchange("GET", "/v1/snapshot")[2]
+    with run_agent(tmp_path, "s1", "-server", "-bootstrap") as server:
+        server.http("PUT", "/v1/snapshot", snapshot)
+        for kind, name in entries:
+            stored = server.http("GET", f"/v1/config/{kind}/{name}")
+            assert "is not supported, so" in server.exchange("PUT", "/v1/config", stored | {"Meta": {"a": "b"}})[1][WARNING]
+        permissions = [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, PERMISSION | JWT]
+        server.http("PUT", "/v1/connect/intentions/exact?source=web&destination=api", {"Permissions": permissions})
+        sources = [{"Name": "bad", "Action": "deny"}, {"Name": "web", "Permissions": permissions}]
+        write(server, "service-intentions", "api", Sources=sources)
+        assert run(server, "intention", "create", "-deny", "bad", "a").code == 0
+        for source in ({"Name": "other", "Permissions": permissions}, {"Name": "web", "Permissions": permissions * 2}):
+            assert_refused(server, "/v1/config", {"Kind": "service-intentions", "Name": "api", "Sources": [source]}, "JWT")
+        assert_refused(server, "/v1/config", {"Kind": "service-defaults", "Name": "a", **LUA, **LIMITS}, "RateLimits")
+        for kind, name in entries:
+            server.http("DELETE", f"/v1/config/{kind}/{name}")
+
+
+def test_stored_registrations_are_synced_and_can_be_repeated(tmp_path: Path) -> None:
+    registrations = list_registrations("stored", **LUA)
+    with storing_protections(), run_agent(tmp_path, "s1", "-server", "-bootstrap") as server:
+        for path, body in registrations:
+            server.http("PUT", path, body)
+    with contextlib.ExitStack() as stack:
+        stack.callback(server.kill)
+        server.start().ready()
+        for path, body in registrations:
+            assert "the proxy refuses all traffic" in server.exchange("PUT", path, body)[1][WARNING]
+        server.http("PUT", "/v1/catalog/deregister", {"Node": "s1", "ServiceID": "stored"})
+        server.kill()
+        server.start().ready()
+        until(lambda: len(server.http("GET", "/v1/catalog/service/stored")) == 2, "the sync")
+
+
+@pytest.mark.processes("child processes")
+def test_status_and_doctor_name_the_proxies_that_refuse_all_traffic(tmp_path: Path) -> None:
+    with storing_protections(), run_agent(tmp_path, "s1", "-server", "-bootstrap") as server:
+        prepare_entries(server)
+        for name, own in (("own", LUA), ("limited", {}), ("guarded", {}), ("sound", {})):
+            server.http("PUT", *list_registrations(f"{name}-proxy", DestinationServiceName=name, **own)[2])
+        write(server, "service-defaults", "limited", **LIMITS)
+        write(server, "service-intentions", "guarded", Sources=[ALLOW], **JWT)
+        status, doctor = run(server, "status"), run(server, "doctor")
+    assert status.out.startswith("guarded-proxy, limited-proxy and own-proxy refuse all traffic.\n")
+    assert status.code == 2
+    for text in (status.out, doctor.out):
+        assert all(word in text for word in ("own-proxy", "builtin/lua", "limited-proxy", "RateLimits", "guarded-proxy", "JWT"))
+        assert "sound" not in text

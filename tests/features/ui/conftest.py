@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import BrowserContext, expect, sync_playwright
 
 from tests.cluster.agents import Agent, run_agent
+from tests.cluster.protections import storing_protections
 from tests.namespaces import package_registries
 
 from .browser import ROOT, Tab
@@ -80,5 +81,5 @@ def past(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Past]:
 @pytest.fixture(scope="package")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """Return an agent on which each test uses names of its own."""
-    with run_agent(tmp_path_factory.mktemp("agent"), "s1", "-server", "-bootstrap", "-ui") as server:
+    with storing_protections(), run_agent(tmp_path_factory.mktemp("agent"), "s1", "-server", "-bootstrap", "-ui") as server:
         yield server

@@ -325,6 +325,18 @@ class IndexedTopology(QueryMeta, frozen=True, kw_only=True):
     topology: Topology = always(Topology)
 
 
+class ClosedProxy(Record, frozen=True, kw_only=True):
+    """Instances of a proxy or gateway that refuse all traffic for one reason."""
+
+    name: str
+    reason: str
+    instances: int
+
+
+class IndexedClosedProxies(QueryMeta, frozen=True, kw_only=True):
+    proxies: list[ClosedProxy] = always(new_list)
+
+
 class IntentionRequest(Request, frozen=True, kw_only=True):
     """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
 
@@ -477,6 +489,7 @@ DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest,
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
 INTERNAL_API_GATEWAY: Final = Method("Internal.APIGateway", ConfigEntryQuery, IndexedConfigEntries)
 INTERNAL_TOPOLOGY: Final = Method("Internal.Topology", TopologyRequest, IndexedTopology)
+INTERNAL_CLOSED_PROXIES: Final = Method("Internal.ClosedProxies", DCSpecificRequest, IndexedClosedProxies)
 INTERNAL_VIRTUAL_IPS: Final = Method("Internal.VirtualIPs", DCSpecificRequest, IndexedVirtualIps)
 INTERNAL_SET_VIRTUAL_IPS: Final = Method("Internal.SetVirtualIPs", ManualVirtualIpsRequest, ManualVirtualIpsResponse, write=True)
 INTERNAL_REPEAT_VIRTUAL_IPS: Final = Method("Internal.RepeatVirtualIPs", Request, Empty, write=True, servers_only=True)
@@ -500,6 +513,7 @@ PROXY_READS: Final = Capability(
     "proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES, INTERNAL_TOPOLOGY), disposable=True
 )
 API_GATEWAYS: Final = Capability("apigw", methods=(INTERNAL_API_GATEWAY,), disposable=True)
+CLOSED_PROXIES: Final = Capability("closed", methods=(INTERNAL_CLOSED_PROXIES,), disposable=True)
 ENTRY_EDITING: Final = Capability("edit", methods=(CONFIG_ENTRY_NAMES, CONFIG_ENTRY_VALIDATE), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",

@@ -14,7 +14,7 @@ from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
-from discovery.model.error_kinds import ErrorKind
+from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.model.records import SERF_CHECK_ID
 
 from .schema import DEGRADED, DOWN
@@ -63,6 +63,7 @@ def _read_report(client: Client) -> _Json:
     unknown: list[str] = []
     cluster: _Json | None = None
     health: _Json = {}
+    closed: list[_Json] = []
     try:
         leader = client.get("/v1/status/leader").json()
         if not leader:
@@ -71,6 +72,7 @@ def _read_report(client: Client) -> _Json:
         params: _Json = {"limit": 1, "consistent" if leader else "stale": True}
         health = client.get("/v1/internal/ui/service-health", params).json()
         cluster = _read_cluster(client, leader) if leader else None
+        closed = _read_closed_proxies(client)
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
@@ -83,13 +85,25 @@ def _read_report(client: Client) -> _Json:
     found = {service["Status"] for service in services}
     is_degraded = DEGRADED in found or nodes or (cluster and cluster["UnhealthyServers"])
     return {
-        "Status": _UNKNOWN if unknown else DOWN if DOWN in found else DEGRADED if is_degraded else _WELL,
+        "Status": _UNKNOWN if unknown else DOWN if DOWN in found or closed else DEGRADED if is_degraded else _WELL,
         "Unknown": unknown,
         "Cluster": cluster,
         "TotalServices": len(rows) + health.get("Omitted", {}).get("Services", 0),
         "Services": services,
         "FailedNodes": nodes,
+        "ClosedProxies": closed,
     }
+
+
+def _read_closed_proxies(client: Client) -> list[_Json]:
+    """Return the proxies that refuse all traffic. Earlier releases and programs without the mesh cannot list them."""
+    try:
+        proxies: list[_Json] = client.get("/v1/internal/ui/closed-proxies", {"stale": True}).json()
+    except StatusError as error:
+        if error.status == 404 or error.kind in UNAVAILABLE_KINDS:
+            return []
+        raise
+    return proxies
 
 
 def _describe_failure(error: RequestError) -> str:
@@ -167,6 +181,8 @@ def _format_report(report: _Json) -> str:
         parts.append(_format_rows(("Service", "Status", "Healthy", "Since", "Reason"), *services))
     if nodes:
         parts.append(_format_rows(("Failed node", "Since", "Affects", "Reason"), *nodes))
+    if proxies := [(each["Name"], str(each["Instances"]), each["Reason"]) for each in report["ClosedProxies"]]:
+        parts.append(_format_rows(("Closed proxy", "Instances", "Reason"), *proxies))
     return "\n\n".join(parts)
 
 
@@ -180,11 +196,13 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield "The state is unknown."
     if down:
         yield f"{_format_names(down)} {'is' if len(down) == 1 else 'are'} down."
+    if closed := sorted({each["Name"] for each in report["ClosedProxies"]}):
+        yield f"{_format_names(closed)} {'refuses' if len(closed) == 1 else 'refuse'} all traffic."
     if degraded:
         yield f"{_count(len(degraded), 'service is', 'services are')} degraded."
     if report["FailedNodes"]:
         yield f"{_count(len(report['FailedNodes']), 'node has', 'nodes have')} failed."
-    if not (report["Unknown"] or down or degraded):
+    if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
 
@@ -244,6 +262,6 @@ STATUS: Final = Action(
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down, 3 if one is degraded or a node or server has failed, and otherwise 0. It is 1 if the state is unknown: after an "
-    "error, without a leader, or if the token may not read all services and nodes.",
+    "down or a proxy refuses all traffic, 3 if a service is degraded or a node or server has failed, and otherwise 0. It is 1 "
+    "if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes.",
 )

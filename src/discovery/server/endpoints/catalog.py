@@ -21,6 +21,7 @@ from discovery.model.query import QueryResult
 from discovery.model.records import (
     ANY,
     CRITICAL,
+    NO_PROXY,
     SERF_CHECK_ID,
     CheckServiceNode,
     HealthCheck,
@@ -33,6 +34,7 @@ from discovery.model.records import (
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.service_rules import GATEWAYS, find_default_port, find_mesh_mistakes, validate_mesh_service
+from discovery.model.support import find_service_gaps, refuse_added_protections
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
@@ -205,6 +207,9 @@ def install(server: ServerContext) -> None:
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
     command = _validate_register(server.store, request)
+    # Agents must be able to sync all that they have. A client of the HTTP API may have copied the metadata of an agent's node.
+    if not is_registered_by_agent(request.node_meta) or (request.received_by and not request.switched_by):
+        refuse_new_protections(server.store, request.node, request.service)
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
@@ -326,6 +331,13 @@ def find_new_mistake(store: StateStore, node: str, service: NodeService) -> str:
     return next((mistake for mistake in mistakes if mistake not in known), "")
 
 
+def refuse_new_protections(store: StateStore, node: str, service: NodeService | None) -> None:
+    """Raise `InvalidRequest` if an instance has a protection that proxies lack, and that its stored version does not have."""
+    if service is not None and service.proxy != NO_PROXY:
+        stored = store.catalog.find_service(node, service.id or service.service)
+        refuse_added_protections(find_service_gaps(service), find_service_gaps(stored))
+
+
 def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
     if not request.node:
         raise InvalidRequest("Must provide node")
@@ -357,6 +369,7 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     pauses = Pauses()
     for number, registration in enumerate(request.registrations):
         await pauses.pause_if_due()
+        refuse_new_protections(server.store, registration.node, registration.service)
         try:
             registrations.append(_validate_register(server.store, registration).request)
             if needs_transaction(registrations[-1].service):

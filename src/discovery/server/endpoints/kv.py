@@ -24,7 +24,7 @@ from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome, is_read
 from discovery.tasks import join_in_steps
 
-from .catalog import find_new_mistake, validate_check_id, wait_for_virtual_ips
+from .catalog import find_new_mistake, refuse_new_protections, validate_check_id, wait_for_virtual_ips
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
@@ -167,8 +167,10 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
         if op.check is not None and op.check.verb in ("set", "cas"):
             validate_check_id(op.check.check)
         put = op.service if op.service is not None and op.service.verb in ("set", "cas") else None
-        if put is not None and (problem := find_new_mistake(server.store, put.node, put.service)):
-            errors.append(r.TxnError(op_index=number, what=problem))
+        if put is not None:
+            refuse_new_protections(server.store, put.node, put.service)
+            if problem := find_new_mistake(server.store, put.node, put.service):
+                errors.append(r.TxnError(op_index=number, what=problem))
         if op.kv is not None:
             require_writable(server.store, op.kv.verb, op.kv.dir_ent)
         if op.kv is not None and op.kv.verb == "lock" and server.lock_delays.is_delayed(op.kv.dir_ent.key):

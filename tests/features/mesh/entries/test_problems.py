@@ -22,7 +22,6 @@ HTTP: Final[Change] = ("proxy-defaults", "global", {"Config": {"protocol": "http
 WEB: Final[Change] = ("service-defaults", "web", {"Protocol": "http"})
 PERMISSIVE: Final = {"MutualTLSMode": "permissive"}
 DESTINATION: Final = {"Addresses": ["bank.example"], "Port": 443}
-SDS: Final = {"ClusterName": "sds", "CertResource": "cert"}
 
 
 def ingress(protocol: str, *names: str, **fields: Any) -> Change:
@@ -60,7 +59,6 @@ ACCEPTED: Final[list[list[Change]]] = [
     [ingress("tcp", "web"), WEB],
     [ingress("grpc", "*"), WEB],
     [ingress("http2", "*")],
-    [ingress("tcp", "web", TLS={"SDS": SDS})],
     [("mesh", "mesh", {"AllowEnablingPermissiveMutualTLS": True}), ("service-defaults", "web", PERMISSIVE)],
     [("service-defaults", "web", {"Destination": {"Addresses": ["2001:db8::1", "192.0.2.1"], "Port": 1}})],
 ]
@@ -146,7 +144,7 @@ async def test_destination_of_an_intention_cannot_change(node: Node) -> None:
 async def test_intentions_show_the_jwt_requirement_of_their_entry_and_cannot_change_it(node: Node) -> None:
     jwt = {"Providers": [{"Name": "sso"}]}
     await write(node, "jwt-provider", "sso", {"JSONWebKeySet": {"Local": {"JWKS": "e30="}}})
-    await write(node, "service-intentions", "db", {"JWT": jwt, "Sources": [{"Name": "web", "Action": "allow"}]})
+    await store_unchecked(node, "service-intentions", "db", {"JWT": jwt, "Sources": [{"Name": "web", "Action": "allow"}]})
     created = await node.call(schema.INTENTION_APPLY, create_intention("db"))
     listed = (await node.call(schema.INTENTION_LIST, r.DCSpecificRequest())).intentions
     assert [each.jwt for each in listed] == [jwt, jwt]

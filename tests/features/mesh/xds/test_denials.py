@@ -17,6 +17,7 @@ import pytest
 
 from discovery.features.mesh.ca.identity import service_host, service_uri
 from tests.cluster.agents import TIMEOUT_SECONDS, run_agent, until
+from tests.cluster.protections import storing_protections
 from tests.transport.peers import needs
 
 from .proxies import REFUSED, Mesh, new_port
@@ -39,7 +40,11 @@ class Greeter(socketserver.BaseRequestHandler):
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
     settings = '-hcl=acl { enabled = false default_policy = "deny" }'
-    with run_agent(tmp_path_factory.mktemp("denials"), "agent", "-dev", settings) as agent, Mesh(agent) as mesh:
+    with (
+        storing_protections(),
+        run_agent(tmp_path_factory.mktemp("denials"), "agent", "-dev", settings) as agent,
+        Mesh(agent) as mesh,
+    ):
         server = mesh.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", 0), Greeter))
         server.daemon_threads = True
         threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()

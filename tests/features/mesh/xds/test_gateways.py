@@ -17,6 +17,7 @@ import pytest
 
 from discovery.features.mesh.ca.identity import service_host
 from tests.cluster.agents import Cluster, running, until
+from tests.cluster.protections import storing_protections
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 
@@ -35,6 +36,7 @@ LINKED = [{"Name": name} for name in ("ext", "db", "admin", "forbidden")]
 def shared_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
     flags = (ACL, "-grpc-port=8502")
     with (
+        storing_protections(),
         running(Cluster(tmp_path_factory.mktemp("gateways"), 1, clients=1, flags=flags)) as cluster,
         Mesh(cluster.clients[0]) as mesh,
     ):

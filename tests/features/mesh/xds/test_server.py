@@ -13,6 +13,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 from discovery.features.mesh.commands.connect_envoy import ENVOY
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, SECRETS
 from tests.cluster.agents import Agent, until
+from tests.cluster.protections import storing_protections
 from tests.transport.peers import find, needs
 
 from .proxies import ACL, MANAGEMENT_TOKEN, Mesh, subscribe
@@ -23,7 +24,7 @@ WITHOUT_EXTRA = "import sys, runpy; sys.modules.update(envoy=None, xds=None); ru
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
-    with Mesh(Agent(tmp_path_factory.mktemp("xds"), "dev", "-dev", ACL)) as mesh:
+    with storing_protections(), Mesh(Agent(tmp_path_factory.mktemp("xds"), "dev", "-dev", ACL)) as mesh:
         mesh.callback(mesh.agent.kill)
         mesh.agent.start().ready()
         mesh.add_service("web", Upstreams=[mesh.upstream("db", 1234), mesh.upstream("api", 1235)])

@@ -24,6 +24,7 @@ from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.xds.messages import LISTENERS, SECRETS
 from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.protections import storing_protections
 from tests.cluster.test_grpc import NO_PROXY, is_serving
 from tests.cluster.test_tls_agents import files
 from tests.transport.certificates import Authority
@@ -43,7 +44,7 @@ DENY_WEB = [{"Name": "web", "Action": "deny"}]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     flags = (ACL, "-grpc-port=8502", "-hcl=connect { enabled = true }")
-    with running(Cluster(tmp_path_factory.mktemp("mesh"), 1, clients=1, flags=flags)) as cluster:
+    with storing_protections(), running(Cluster(tmp_path_factory.mktemp("mesh"), 1, clients=1, flags=flags)) as cluster:
         yield cluster
 
 

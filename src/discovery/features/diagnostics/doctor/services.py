@@ -1,11 +1,12 @@
-"""Check that the catalog has the services of the agent."""
+"""Check that the catalog has the services of the agent, and that no proxy refuses all traffic."""
 
 import time
 from typing import Final
 
+from discovery.cli.client import RequestError
 from discovery.model.identifiers import fold
 
-from .findings import Finding, Findings, Level, format_names
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _SYNC_SECONDS: Final = 1.0
@@ -15,6 +16,22 @@ _SYNC_SECONDS: Final = 1.0
 def check_services(target: Target) -> Findings:
     if not target.description:
         return
+    yield from _check_registrations(target)
+    yield from _check_proxies(target)
+
+
+def _check_proxies(target: Target) -> Findings:
+    try:
+        proxies = target.client.get("/v1/internal/ui/closed-proxies", {"stale": True}).json()
+    except RequestError:
+        # Other checks report an unreachable cluster or an unusable token, and earlier releases lack the endpoint.
+        return
+    for each in proxies:
+        text = f"Proxies refuse all traffic, although their checks may pass: {SUBJECTS}."
+        yield Finding(Level.ERROR, text, f"{each['Reason']}.", subject=each["Name"])
+
+
+def _check_registrations(target: Target) -> Findings:
     node, stats = target.description["Config"]["NodeName"], target.description["Stats"]
     if not (total := int(stats["agent"]["services"])):
         yield Finding(Level.OK, "The agent has no services.")

@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final
 
-from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange
+from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.entry_limits import check_change, find_oversized, measure_sources, require_limits
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.requests import ConfigEntryRequest
+from discovery.model.support import Finding, find_gaps, refuse_added_protections
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
@@ -59,7 +60,7 @@ class EntryWriter:
         return is_deleted or value
 
     async def check(self, command: Change) -> None:
-        """Refuse a change that exceeds a limit or adds a problem.
+        """Refuse a change that exceeds a limit, or adds a problem or a protection that proxies lack.
 
         Raises `NoLeader` if another leader may have changed the entries meanwhile.
         """
@@ -77,6 +78,28 @@ class EntryWriter:
             await replica.finish_entry()
             if replica.term != term or store.config_entries is not entries:
                 raise NoLeader
+        refuse_new_protections(store, command.request)
+
+
+def refuse_new_protections(store: StateStore, request: ConfigEntryRequest | IntentionRequest) -> None:
+    """Raise `InvalidRequest` if a change adds a protection that proxies lack."""
+    if isinstance(request, ConfigEntryRequest):
+        if request.op.startswith("upsert"):
+            refuse_added_protections(find_gaps(request.kind, request.entry or {}), _find_stored_gaps(store, request))
+    elif request.op != "delete" and (intention := request.intention) is not None and intention.permissions:
+        others = store.feature(MeshState).intentions.list_to(intention.destination_name)
+        replaced = [each for each in others if pair_key(each) == pair_key(with_defaults(intention))]
+        refuse_added_protections(_find_intention_gaps([intention]), _find_intention_gaps(replaced))
+
+
+def _find_stored_gaps(store: StateStore, request: ConfigEntryRequest) -> Iterator[Finding]:
+    # Unlike the stored row, the view also has the intentions with an ID. It is built only if the generator runs.
+    yield from find_gaps(request.kind, store.config_entries.get(request.kind, request.name).value or {})
+
+
+def _find_intention_gaps(intentions: list[Intention]) -> Iterator[Finding]:
+    sources = [{"Name": each.source_name, "Permissions": each.permissions} for each in intentions]
+    return find_gaps(SERVICE_INTENTIONS, {"Sources": sources})
 
 
 def _deletes_nothing(store: StateStore, request: ConfigEntryRequest) -> bool:

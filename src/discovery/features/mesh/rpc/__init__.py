@@ -18,7 +18,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics
 
-from . import entries, proxies, topology, virtual_ips
+from . import closed_proxies, entries, proxies, topology, virtual_ips
 from .connect_ca import ConnectCaEndpoints
 
 
@@ -42,6 +42,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     entries.install(server, writer, primary)
     proxies.install(server)
     topology.install(server)
+    closed_proxies.install(server)
     virtual_ips.install(server)
     bootstrap = EntryBootstrap(server, writer, _read_bootstrap_entries(server.agent_options), is_primary=primary is None)
     server.add_leader_task(bootstrap.run)

@@ -1,7 +1,6 @@
 """Endpoints for configuration entries, discovery chains and intentions. The error texts are Consul's."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -14,7 +13,7 @@ from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
+from discovery.features.mesh.leader.entry_writer import Change, EntryWriter, refuse_new_protections
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
@@ -38,13 +37,10 @@ from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches, load_module, runtime
-from discovery.telemetry import fields
 from discovery.transport.filtering import load_parser
 from discovery.wire.consul_forms import check_field
 
 from . import access
-
-_log = logging.getLogger("discovery.server")
 
 _Normalize = Callable[[str, str, Any, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
@@ -59,7 +55,12 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
     def add_write(method: Method[Any, Any], write: Callable[..., Awaitable[Any]], *, rule: Rule) -> None:
         async def handle(request: Any) -> Any:
             write_here = partial(write, server, writer, request)
-            return await (write_here() if replicator is None else replicator.write(method, request, write_here))
+            if replicator is None:
+                return await write_here()
+            # The primary datacenter may run Consul or an earlier release. It would store the protection, and send it back.
+            await server.replica.finish_entry()
+            refuse_new_protections(server.store, request)
+            return await replicator.write(method, request, write_here)
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
 
@@ -112,12 +113,7 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
 
 
 async def _write_entry(server: ServerContext, writer: EntryWriter, request: r.ConfigEntryRequest) -> Any:
-    command = await _prepare_entry_change(server, request)
-    entry = command.request.entry
-    if request.kind in ("control-plane-request-limit", "rate-limit") and entry and entry.get("Mode") != "disabled":
-        values = fields(kind=request.kind, name=command.request.name[:200])
-        _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
-    return await _propose(server, writer, command)
+    return await _propose(server, writer, await _prepare_entry_change(server, request))
 
 
 async def _propose(server: ServerContext, writer: EntryWriter, command: Change) -> Any:

@@ -14,6 +14,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.redaction import HIDDEN
+from discovery.model.support import find_gaps
 from discovery.state.chain_check import find_excess
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
 from discovery.state.discovery_chain import HTTP_PROTOCOLS, ConfigEntry, find_protocol
@@ -65,17 +66,8 @@ def list_route_services(route: ConfigEntry) -> list[ConfigEntry]:
 
 def find_unsupported(owner: ConfigEntry) -> str:
     """Return the name of a protection that a rule or one of its services requests and the gateway lacks, or an empty text."""
-    for part in (owner, *(owner.get("Services") or ())):
-        filters = part.get("Filters") or {}
-        settings = {
-            "JWT": (filters.get("JWT") or {}).get("Providers"),
-            "ExtAuthz": (filters.get("ExtAuthz") or {}).get("Enabled"),
-            "ExtProc": filters.get("ExtProc"),
-            "TLS.SDS": (part.get("TLS") or {}).get("SDS"),
-        }
-        if name := next((name for name, value in settings.items() if value), ""):
-            return name
-    return ""
+    findings = find_gaps("http-route", {"Rules": [owner]})
+    return next((each.field.removeprefix("Rules.") for each in findings if each.is_protection), "")
 
 
 class ApiGateways:
@@ -254,13 +246,9 @@ def _find_port_conflict(gateway: ConfigEntry, listener: ConfigEntry) -> str:
 
 
 def _find_protection(gateway: ConfigEntry, listener: ConfigEntry) -> str:
-    settings = {
-        "JWT": any(((listener.get(policy) or {}).get("JWT") or {}).get("Providers") for policy in ("Override", "Default")),
-        "ExtAuthz": (gateway.get("ExtAuthz") or {}).get("Enabled"),
-        "TLS.SDS": any((owner.get("TLS") or {}).get("SDS") for owner in (gateway, listener)),
-    }
+    findings = find_gaps("api-gateway", {**gateway, "Listeners": [listener]})
     return next(
-        (f"{name} is not supported, so the listener refuses all traffic" for name, value in settings.items() if value), ""
+        (f"{each.field} is not supported, so the listener refuses all traffic" for each in findings if each.is_protection), ""
     )
 
 

@@ -11,6 +11,7 @@ from discovery.features.migration.snapshot.records import RecordType, describe_t
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
+from discovery.model.support import Finding, find_gaps, find_service_gaps
 
 from .plan import Plan
 
@@ -105,6 +106,20 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
             yield "Mesh gateways would not carry the traffic of peered clusters, because there is no peering", name
         if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
             yield "Proxies have upstreams in a peered cluster, and there is no peering", name
+
+
+def describe_protections(conversion: Conversion) -> Iterator[str]:
+    """Yield a warning for each protection that proxies lack, with all entries and registrations that have it."""
+    sections = conversion.sections
+    found = [(f"{row['Kind']}/{row['Name']}", find_gaps(row["Kind"], row)) for row in sections["config_entries"]]
+    found += [(f"{row.service.id} on {row.node}", find_service_gaps(row.service)) for row in sections["services"]]
+    owners: dict[Finding, dict[str, None]] = {}
+    for name, findings in found:
+        for finding in findings:
+            if finding.is_protection:
+                owners.setdefault(finding, {})[name] = None
+    for finding, names in owners.items():
+        yield f"Warning: {finding}\n  It is set in: {', '.join(names)}"
 
 
 def _format_names(names: list[str]) -> str:

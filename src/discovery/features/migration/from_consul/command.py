@@ -24,7 +24,7 @@ from discovery.features.migration.takeover.steps import Migration
 from discovery.features.migration.takeover.unit import describe_unit_override
 from discovery.model.redaction import Redactor
 
-from .agents import require_working_agents
+from .agents import describe_protections, require_working_agents
 from .client import ConsulAgent
 from .new_server import ConsulReplacement
 from .plan import Plan, create_plan
@@ -116,6 +116,8 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
         print_detail(
             f"Services, checks and sessions on {', '.join(used_servers)} END with these agents. Move them to client agents."
         )
+    for line in describe_protections(conversion):
+        print_detail(line)
     if not args.flag("accept-broken-agents"):
         require_working_agents(plan, conversion)
     if (conversion.losses or used_servers) and not args.flag("accept-losses"):

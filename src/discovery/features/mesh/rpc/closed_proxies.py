@@ -1,0 +1,52 @@
+"""`Internal.ClosedProxies`: the proxies that refuse all traffic because of a protection that is not implemented.
+
+Their checks keep passing, so the catalog alone does not show them.
+"""
+
+from collections import Counter
+from functools import cache, partial
+
+from discovery.acl.permissions import SERVICE, Access
+from discovery.features.mesh import schema
+from discovery.features.mesh.envoy.support import find_overrides, find_refusals
+from discovery.model.central_merge import list_entry_names, merge_defaults
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.records import NodeService
+from discovery.model.requests import DCSpecificRequest
+from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
+from discovery.server.access.call import Rule
+from discovery.server.context import ServerContext
+from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.tasks import Pauses
+
+
+def install(server: ServerContext) -> None:
+    # The handler filters the proxies itself, before it counts them.
+    server.add_endpoint(schema.INTERNAL_CLOSED_PROXIES, partial(_read, server), rule=Rule(), allow_stale=True)
+
+
+async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.IndexedClosedProxies:
+    authorizer = (await server.identities.resolve(request.token)).authorizer
+    find_central = cache(partial(_find_central_reason, server.store.config_entries))
+    found, pauses = Counter[tuple[str, str]](), Pauses()
+    for service in list(server.store.catalog.services.rows.values()):
+        await pauses.pause_if_due()
+        if service.kind in (CONNECT_PROXY, *GATEWAYS) and authorizer.allows(SERVICE, Access.READ, service.service):
+            proxy = service.proxy
+            # The complete search is too slow for each proxy of a large catalog.
+            own = find_refusals(proxy, {}) if proxy.envoy_extensions or any(find_overrides(proxy.config)) else []
+            if reason := find_central(service.kind, proxy.destination_service_name or service.service) or next(iter(own), ""):
+                found[service.service, reason] += 1
+    proxies = [schema.ClosedProxy(name=name, reason=reason, instances=count) for (name, reason), count in sorted(found.items())]
+    return server.build_reply(schema.IndexedClosedProxies, request, server.store.index or 1, proxies=proxies)
+
+
+def _find_central_reason(entries: ConfigEntries, kind: str, name: str) -> str:
+    """Return why the entries close the proxies of the service `name`, or an empty text."""
+    service = NodeService(service=name)
+    defaults = {key: entries.find(*key) or {} for key in list_entry_names(service)}
+    if reasons := find_refusals(merge_defaults(service, defaults), dict(defaults[SERVICE_DEFAULTS, name])):
+        return f"{reasons[0]} from proxy-defaults or service-defaults"
+    if kind == CONNECT_PROXY and any((entries.find(SERVICE_INTENTIONS, each) or {}).get("JWT") for each in (name, WILDCARD)):
+        return "JWT is not supported, remove it from the intentions (outgoing traffic still passes)"
+    return ""
