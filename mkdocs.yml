@@ -37,6 +37,7 @@ markdown_extensions:
 exclude_docs: configuration-keys.yml
 hooks:
   - scripts/docs_hooks/configuration_reference.py
+  - scripts/docs_hooks/entry_reference.py
   - scripts/docs_hooks/http_reference.py
   - scripts/docs_hooks/repository_files.py
   - scripts/docs_hooks/link_titles.py

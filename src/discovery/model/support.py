@@ -138,7 +138,7 @@ def _list_config_gaps(owners: tuple[str, ...], path: str, keys: tuple[str, ...],
 
 
 def _build_unread_keys(owners: tuple[str, ...], path: str, keys: tuple[str, ...], reader: str) -> Gap:
-    return Gap(owners, f"{path}.*", f"no {reader} reads this key", condition="any other key", known_keys=keys)
+    return Gap(owners, f"{path}.*", f"no {reader} reads this key", condition="any key that is not read", known_keys=keys)
 
 
 def _list_route_gaps(path: str) -> Iterator[Gap]:
