@@ -13,6 +13,7 @@ from discovery.__main__ import load_schema
 from discovery.config import schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
+from discovery.model.support import GAPS
 from tests.transport.peers import needs
 
 from .pages import DOCS, ROOT
@@ -52,6 +53,12 @@ def test_configuration_reference_shows_type_default_and_reload(site: Path) -> No
     assert rows["client_addr"][:3] == ["addresses", '"127.0.0.1"', "no"]
     assert rows["server"][:3] == ["boolean", "false", "no"]
     assert rows["node_name"][:3] == ["string", "the host name", "no"]
+
+
+def test_reference_of_entries_lists_every_unsupported_field(site: Path) -> None:
+    rows = read_rows(site / "config-entries.html")
+    assert {gap.path for gap in GAPS} - {field.partition(" (")[0] for field in rows} == set()
+    assert rows["RateLimits"] == ["service-defaults", "the proxy refuses all traffic"]
 
 
 def test_http_reference_lists_every_operation(site: Path) -> None:

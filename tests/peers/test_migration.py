@@ -1,6 +1,7 @@
 """`migrate consul` with real Consul clusters under load. Run with `-s` to see the failed requests and the interruptions."""
 
 import contextlib
+import re
 import signal
 from collections.abc import Iterator
 from functools import partial
@@ -107,6 +108,7 @@ def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
         "Address": "192.0.2.1",
         "Service": {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}},
     }
+    gateway["Service"]["Proxy"] = {"Config": {"envoy_public_listener_json": "{}"}}
     consul.clients[0].http("PUT", "/v1/catalog/register", gateway)
     for server in consul.servers.values():
         until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")
@@ -115,6 +117,7 @@ def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
         run.start()
         run.finish(status)
         assert ("Connect them directly: gateway on edge" in run.log()) == bool(status)
+        assert re.search(r"envoy_public_listener_json is not supported.*\s+It is set in: gateway on edge", run.log())
     consul.clients[0].http("PUT", "/v1/catalog/deregister", {"Node": "edge"})
     for server in consul.servers.values():
         until(partial(has_no_gateway, server), "the removal to be replicated")

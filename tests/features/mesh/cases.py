@@ -6,8 +6,10 @@ from msgspec.structs import replace
 
 from discovery.features.mesh import schema as mesh
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
+from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
+from discovery.model.records import NodeService, Proxy
 from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
 from tests.features.cases import CLUSTER_ID, Case, Filter, FixedLog
 
@@ -37,6 +39,7 @@ ACCESS_CASES: Final = (
     Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
     Case(mesh.INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name="edge"), ("service:write:edge", "operator:read")),
     Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
+    Case(mesh.INTERNAL_CLOSED_PROXIES, r.DCSpecificRequest(), ("service:read:closed",), "proxies"),
     Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(mesh.INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(), ("service:read:web",), "services"),
     Case(INTERNAL_VIRTUAL_IP, r.ServiceSpecificRequest(service_name="web"), ("service:read:web",), "services"),
@@ -72,6 +75,7 @@ FILTERS: Final = (
     Filter(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="service-b"), ("service",)),
     Filter(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service",)),
     Filter(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="other"), ("service",), is_reported=False),
+    Filter(mesh.INTERNAL_CLOSED_PROXIES, r.DCSpecificRequest(), ("service",), is_reported=False),
     Filter(mesh.INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(), ("service",)),
     Filter(INTERNAL_VIRTUAL_IP, r.ServiceSpecificRequest(service_name="service-b"), ("service",)),
     Filter(mesh.INTENTION_LIST, r.DCSpecificRequest(), ("intention",)),
@@ -105,3 +109,10 @@ FIXED_LOGS: Final = (
         "8130f74a109cba382a2b089358460a725bdb15c46365ca5c606873213cdfb837",
     ),
 )
+
+
+def register_closed_gateway(node: str, name: str) -> c.Register:
+    """Return the command for a gateway that refuses all traffic."""
+    proxy = Proxy(config={"envoy_public_listener_json": "{}"})
+    service = NodeService(kind="mesh-gateway", id=f"{node}.{name}.gateway", service=name, port=1, proxy=proxy)
+    return c.Register(r.RegisterRequest(node=node, skip_node_update=True, service=service), "2026-01-01T00:00:00Z")

@@ -23,6 +23,7 @@ from discovery.model.methods import Method
 from discovery.model.records import SERF_CHECK_ID, DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService, Session
 from discovery.server.subscriptions.topics import Format
 from tests.features.cases import CLUSTER_ID, Filter, collect_cases
+from tests.features.mesh.cases import register_closed_gateway
 
 from .test_methods import CASES, COORDINATE, Server, load_rules
 from .tokens import start_protected_cluster
@@ -213,6 +214,8 @@ def _select(texts: Texts, resource: str, name: str) -> Texts:
 
 
 async def test_hidden_objects_are_removed_and_all_others_remain(server: Server) -> None:
+    for name in SERVICES:
+        await server.node.server.replica.propose(register_closed_gateway(NODES[0], name))
     problems = [f"{case.method}: {problem}" for case in FILTERS async for problem in _list_problems(server, case)]
     assert not problems, "\n".join(problems)
 

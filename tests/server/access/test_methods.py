@@ -39,7 +39,7 @@ from discovery.model.records import (
 from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
 from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases, collect_lines
-from tests.features.mesh.cases import INTENTION
+from tests.features.mesh.cases import INTENTION, register_closed_gateway
 from tests.schema import METHODS, SCHEMA
 from tests.server.rig import Node, start_cluster
 
@@ -198,6 +198,7 @@ async def _create_objects(server: Server) -> None:
     server.ids["intention"] = await server.call(INTENTION_APPLY, IntentionRequest(op="create", intention=INTENTION))
     entry = r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="web", entry={"Protocol": "tcp"})
     await server.call(CONFIG_ENTRY_APPLY, entry)
+    await server.node.server.replica.propose(register_closed_gateway("n1", "closed"))
 
 
 def _read(reply: Any, field: str) -> Any:

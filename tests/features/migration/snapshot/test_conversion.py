@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.migration.from_consul.agents import describe_protections
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference
 from discovery.features.migration.snapshot.records import RecordType, split_records
@@ -43,6 +44,21 @@ def list_rows(store: StateStore) -> list[Any]:
 def test_records_are_split_in_chunks_of_any_size(size: int) -> None:
     state = pack({"LastIndex": 1}) + b"".join(read_records())
     assert list(split_records(state[start : start + size] for start in range(0, len(state), size))) == read_records()
+
+
+def test_entries_with_a_missing_protection_are_taken_over_and_listed() -> None:
+    permission = {"Action": "allow", "HTTP": {"PathPrefix": "/"}, "JWT": {"Providers": [{"Name": "login"}]}}
+    records = [
+        *(encode_entry("service-defaults", Name=name, EnvoyExtensions=[{"Name": "builtin/lua"}]) for name in "ab"),
+        encode_entry("service-intentions", Name="a", Sources=[{"Name": "web", "Permissions": [permission]}]),
+        encode_entry("proxy-defaults", Name="global", Config={"envoy_new": 1}),
+    ]
+    conversion = Conversion(build_archive(records))
+    extension, jwt = describe_protections(conversion)
+    assert "EnvoyExtensions[builtin/lua] is not supported, so the proxy refuses all traffic" in extension
+    assert extension.endswith("service-defaults/a, service-defaults/b")
+    assert "Sources[web].Permissions.JWT" in jwt
+    assert not conversion.losses
 
 
 @pytest.mark.parametrize("rest", [b"\x02", b"\x02\x81", b"\x02\xc1"])
