@@ -47,13 +47,13 @@ _PERCENT: Final = f"(?a)%%|%({'|'.join((*_WITHOUT_ARGUMENT.split(), *_WITH_ARGUM
 def find_format_mistakes(json_format: str, text_format: str) -> Iterator[str]:
     """Yield the errors in the fields `JSONFormat` and `TextFormat` of `AccessLogs`, at most one for each."""
     for field, text, check in (("JSONFormat", json_format, _check_json), ("TextFormat", text_format, _check_value)):
-        try:
-            if (size := len(text.encode(errors="replace"))) > _MAX_BYTES:
-                raise ValueError(f"has {size} bytes, expected at most {_MAX_BYTES}")
-            if text:
+        if (size := len(text.encode(errors="replace"))) > _MAX_BYTES:
+            yield f"AccessLogs.{field} has {size} bytes, expected at most {_MAX_BYTES}"
+        elif text:
+            try:
                 check(text)
-        except ValueError as error:
-            yield f"AccessLogs.{field} {error}"
+            except ValueError as error:
+                yield f"AccessLogs.{field} {error}"
 
 
 def _check_json(text: str) -> None:
