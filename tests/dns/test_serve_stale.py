@@ -115,7 +115,7 @@ def test_stale_reply_expires() -> None:
     async def scenario() -> None:
         catalog = reference_catalog()
         cache = StaleCache(catalog, now)
-        cache.set_max_age(10.0)
+        cache.configure(DnsOptions(serve_stale_for=10))
         request = ServiceSpecificRequest(datacenter="dc1", service_name="web", allow_stale=True)
         await cache.call_watched(methods.HEALTH_SERVICE_NODES, request)
         await asyncio.sleep(9.9)

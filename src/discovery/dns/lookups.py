@@ -21,7 +21,7 @@ from discovery.model import methods
 from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import InvalidDuration
 from discovery.model.errors import DiscoveryError, NotFound, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
@@ -243,13 +243,7 @@ class Resolver:
 
     def _query_options(self, datacenter: str) -> dict[str, Any]:
         options = self._options
-        return {
-            "datacenter": datacenter or self._datacenter,
-            "token": options.token,
-            "allow_stale": options.allows_stale_reads,
-            "use_cache": options.use_cache,
-            "max_age": int(Duration.from_seconds(options.cache_max_age)),
-        }
+        return {"datacenter": datacenter or self._datacenter, "token": options.token, "allow_stale": options.allows_stale_reads}
 
     def _view(self, query: Query, datacenter: str) -> DatacenterView:
         datacenter = datacenter or self._datacenter

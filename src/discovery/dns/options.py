@@ -33,6 +33,11 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
         """Whether any server may execute the lookups."""
         return self.allow_stale or self.use_cache
 
+    @property
+    def survives_outages(self) -> bool:
+        """Whether lookups get earlier replies while the catalog cannot be read."""
+        return self.use_cache or self.serve_stale_for > 0
+
     def find_udp_limit(self, client: str) -> int:
         """Return the size in bytes of the largest response over UDP to the IP address `client`.
 

@@ -100,7 +100,7 @@ class RefreshCache:
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Return a cached reply, or call the delegate. Raises `DiscoveryError`."""
         is_short_list = isinstance(request, DCSpecificRequest) and request.node_suffix
-        if not (method in CACHED_METHODS or is_short_list) or not request.allow_stale:
+        if not (method in CACHED_METHODS or is_short_list) or not request.allow_stale or request.min_query_index:
             return await self._delegate.call_watched(method, request)
         key = lookup_key(method, request)
         now = self._clock()

@@ -81,9 +81,12 @@ MAX_IN_FLIGHT: Final = 4096
 
 
 class ServeStaleResolver:
-    """Resolver that uses `stale_resolver` if `resolver` fails or takes too long. Stale records have the TTL `ttl`, in seconds."""
+    """Resolver that uses `stale_resolver` if `resolver` fails or takes too long.
 
-    def __init__(self, resolver: Resolver, stale_resolver: Resolver, *, ttl: int, clock: Callable[[], float]) -> None:
+    Stale records have the TTL `ttl` in seconds, or their usual one if that is None.
+    """
+
+    def __init__(self, resolver: Resolver, stale_resolver: Resolver, *, ttl: int | None, clock: Callable[[], float]) -> None:
         self._resolver = resolver
         self._stale_resolver = stale_resolver
         self._ttl = ttl
@@ -111,9 +114,11 @@ class ServeStaleResolver:
 
     async def _resolve_stale(self, query: Query, lookup: Lookup, client: str) -> LookupResult | None:
         record_set = (await self._stale_resolver.resolve(query, lookup, client)).record_set
-        return LookupResult(self._with_short_ttl(record_set)) if record_set.rcode == NOERROR and record_set.groups else None
+        return LookupResult(self._with_short_ttl(record_set)) if record_set.rcode == NOERROR else None
 
     def _with_short_ttl(self, record_set: RecordSet) -> RecordSet:
+        if self._ttl is None:
+            return record_set
         groups = [RecordGroup(self._with_ttl(group.records), self._with_ttl(group.additional)) for group in record_set.groups]
         return msgspec.structs.replace(record_set, groups=groups, additional=self._with_ttl(record_set.additional))
 
@@ -204,6 +209,7 @@ class DnsServer:
         self._connections.close()
         self._config.recursors.close()
         self._refresh_cache.close()
+        self._stale_cache.clear()
         self._listeners.clear()
         self._servers.clear()
         self.addresses.clear()
@@ -217,12 +223,12 @@ class DnsServer:
     def _configure(self, options: DnsOptions) -> _Configuration:
         zones = Zones(options.zone(), options.alt_zone())
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
-        self._stale_cache.set_max_age(options.serve_stale_for)
+        self._stale_cache.configure(options)
         catalog_resolver = self._create_resolver(self._stale_cache, options, zones, recursors)
         resolver: Resolver | ServeStaleResolver = catalog_resolver
-        if options.serve_stale_for:
+        if options.survives_outages:
             stale_resolver = self._create_resolver(self._stale_cache.cached_replies, options, zones, recursors)
-            ttl = to_ttl(options.serve_stale_ttl)
+            ttl = to_ttl(options.serve_stale_ttl) if options.serve_stale_for else None
             resolver = ServeStaleResolver(catalog_resolver, stale_resolver, ttl=ttl, clock=self._clock.monotonic)
         return _Configuration(
             options,

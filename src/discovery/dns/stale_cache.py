@@ -1,26 +1,37 @@
-"""Cache of the latest catalog replies, for use while the catalog cannot be read (`serve_stale_for`, off by default).
+"""Cache of the latest catalog replies, for use while the catalog cannot be read. Two options turn it on.
 
-Source: RFC 8767, "Serving Stale Data to Improve DNS Resiliency". Only replies with an instance or a node are stored, because an
-outdated "not found" would hide services that exist.
+- `serve_stale_for` limits the time since a reply was read. Source: RFC 8767, "Serving Stale Data to Improve DNS Resiliency".
+- `use_cache` keeps each service and node up to date with a blocking query, so that an outage begins with current data however
+  old the last lookup is. Prepared queries cannot block, so `cache_max_age` limits their age. Source: Consul's observed responses.
+
+Only replies with an instance or a node are used, because an outdated "not found" would hide services that exist.
 """
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.acl.identity import is_refusal
+from discovery.model import methods
 from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, NotFound
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import (
     IndexedCheckServiceNodes,
     IndexedNodeServices,
+    PreparedQueryExecuteRequest,
     PreparedQueryExecuteResponse,
     QueryOptions,
+    QuerySource,
 )
+from discovery.tasks import Pacing, cancel_task, follow, start_task
 
 from .interfaces import Catalog, CatalogReply, QueryT
+from .options import DnsOptions
 from .refresh_cache import lookup_key
 
 MAX_REPLIES: Final = 4096
@@ -28,6 +39,10 @@ CLIENT_RESPONSE_SECONDS: Final = 1.8
 """Time after which a client receives stale data if the catalog has not responded (RFC 8767, section 5)."""
 FAILURE_RECHECK_SECONDS: Final = 1.0
 """Time after a failure during which lookups with stale data do not read the catalog (RFC 8767, section 5)."""
+KEEP_SECONDS: Final = 3 * 86400.0
+"""Time for which `use_cache` follows a reply without lookups, and uses one that it cannot read again. Consul has the same."""
+_PACING: Final = Pacing(max_retry_seconds=30.0, first_retry_seconds=2.0)
+"""Each followed reply retries by itself during an outage, so the pauses are long."""
 
 
 class NotCached(DiscoveryError):
@@ -41,49 +56,95 @@ class StaleReply(msgspec.Struct, gc=False):
     watch: None = None
 
 
+class _Entry(msgspec.Struct):
+    """Stored reply, the times at which it was last read and looked up, and the task that keeps it up to date."""
+
+    reply: Any
+    read_at: float
+    used_at: float
+    task: asyncio.Task[None] | None = None
+
+
 class StaleCache:
     """Catalog that reads through `catalog` and stores the replies. `cached_replies` is a catalog with the stored replies only."""
 
     def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
         self._catalog = catalog
-        self._max_age = 0.0
+        self._options = DnsOptions()
         self._clock = clock
-        self._replies: BoundedMap[bytes, tuple[float, Any]] = BoundedMap(MAX_REPLIES)
+        self._entries: BoundedMap[bytes, _Entry] = BoundedMap(MAX_REPLIES)
         self.cached_replies = _CachedReplies(self._get)
 
-    def set_max_age(self, seconds: float) -> None:
-        """Set the maximum age of replies in seconds. 0 (the initial value) disables and clears the cache."""
-        self._max_age = seconds
-        if not seconds:
-            self._replies.clear()
+    def configure(self, options: DnsOptions) -> None:
+        """Apply new options. The stored replies remain if those use them."""
+        self._options = options
+        if not options.survives_outages:
+            self.clear()
 
     def clear(self) -> None:
-        self._replies.clear()
+        """Drop all replies, and cancel their blocking queries."""
+        for entry in self._entries.values():
+            cancel_task(entry.task)
+        self._entries.clear()
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Call `catalog` and store its reply. Raises `DiscoveryError`. After a refusal, earlier replies must not be used."""
         try:
             result = await self._catalog.call_watched(method, request)
         except DiscoveryError as error:
-            if is_refusal(error):
-                self._replies.pop(_key(method, request))
+            if is_refusal(error) or isinstance(error, NotFound):
+                self._drop(_key(method, request))
             raise
-        if self._max_age:
+        if self._options.survives_outages:
             self._store(method, request, result.reply)
         return result
 
+    def _drop(self, key: bytes) -> None:
+        if (entry := self._entries.pop(key)) is not None:
+            cancel_task(entry.task)
+
     def _store(self, method: Method[Any, Any], request: QueryOptions, reply: Any) -> None:
-        key = _key(method, request)
-        if _has_content(reply):
-            self._replies.put(key, (self._clock(), reply))
-        else:
-            self._replies.pop(key)
+        key, now = _key(method, request), self._clock()
+        entry = self._entries.get(key)
+        if entry is None:
+            if not _has_content(reply):
+                return
+            entry = _Entry(reply, now, now)
+        entry.reply, entry.read_at, entry.used_at = reply, now, now
+        for evicted in self._entries.put(key, entry):
+            cancel_task(evicted.task)
+        if self._options.use_cache and entry.task is None and method != methods.PREPARED_QUERY_EXECUTE:
+            entry.task = start_task(self._follow(entry, method, request))
+
+    async def _follow(self, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
+        """Keep a reply up to date while it is in use and the servers accept the token. Then drop it."""
+
+        async def read(index: int) -> int | None:
+            if not self._options.use_cache or self._clock() - entry.used_at > KEEP_SECONDS:
+                return None
+            # After an error the index is 0, but the read must not count as a lookup, which has a short time limit.
+            result = await self._catalog.call_watched(method, replace(request, allow_stale=True, min_query_index=index or 1))
+            entry.reply, entry.read_at = result.reply, self._clock()
+            return int(result.reply.index)
+
+        # The lookups report these errors.
+        with suppress(DiscoveryError):
+            await follow(read, _PACING, lambda *_: None, index=entry.reply.index, is_fatal=is_refusal)
+        self._entries.pop(_key(method, request))
 
     def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
-        stored_at, reply = self._replies.get(_key(method, request), (0.0, None))
-        if reply is None or self._clock() - stored_at > self._max_age:
+        entry, now = self._entries.get(_key(method, request)), self._clock()
+        if entry is None or not _has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
             raise NotCached(f"no recent reply to {method} is cached")
-        return reply
+        entry.used_at = now
+        return entry.reply
+
+    def _find_max_age(self, method: Method[Any, Any]) -> float:
+        options = self._options
+        if not options.use_cache:
+            return options.serve_stale_for
+        limit = options.cache_max_age if method == methods.PREPARED_QUERY_EXECUTE else 0.0
+        return max(options.serve_stale_for, limit or KEEP_SECONDS)
 
 
 class _CachedReplies:
@@ -96,8 +157,10 @@ class _CachedReplies:
 
 
 def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
-    """Return a key that is equal for stale and consistent reads."""
-    return lookup_key(method, msgspec.structs.replace(request, allow_stale=True))
+    """Return a key that is equal for stale and consistent reads, and for all clients: their address affects only the order."""
+    if isinstance(request, PreparedQueryExecuteRequest):
+        request = replace(request, source=QuerySource())
+    return lookup_key(method, replace(request, allow_stale=True))
 
 
 def _has_content(reply: Any) -> bool:
