@@ -1,6 +1,7 @@
 """Retention of log files, and outputs of the log that fail."""
 
 import io
+import json
 import logging
 import socket
 import tempfile
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.model.redaction import Redactor
 from discovery.telemetry import fields
 from discovery.telemetry.logs import JsonFormatter, LogOptions, Logs, TextFormatter
 
@@ -120,3 +122,15 @@ def test_no_line_has_an_empty_reason(error: object, text: str) -> None:
     record = logging.makeLogRecord({"name": "discovery", "levelno": logging.INFO, "msg": "failed", **fields(error=error)})
     assert TextFormatter().format(record).partition("error=")[2].strip('"') == text
     assert f'"error": "{text}"' in JsonFormatter().format(record)
+
+
+@pytest.mark.parametrize(
+    "text", ['token="{}"', 'url "http://a/?token={}"', "Authorization: {}\\", 'password={}\n"', "x token={}\t"]
+)
+def test_hiding_a_secret_leaves_valid_json(text: str) -> None:
+    stream, text = io.StringIO(), text.format("s3cr3t")
+    with closing(Logs(LogOptions(json=True), stream, Redactor())):
+        log.error(text, exc_info=ValueError(text), extra=fields(error=text, token="s3cr3t", ratio=float("nan"), count=2))
+    line = json.loads(stream.getvalue(), parse_constant=pytest.fail)
+    assert line["count"] == 2
+    assert "s3cr3t" not in stream.getvalue()

@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from typing import Final, NamedTuple, TextIO, cast
 
 from .action import Action, Group, LazyCommand, format_command_list
@@ -77,10 +77,12 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
-    # The log of an agent has its own escapes.
-    out, err = (stream if is_agent else cast(TextIO, EscapingStream(stream)) for stream in (sys.stdout, sys.stderr))
     try:
-        with redirect_stdout(out), redirect_stderr(err):
+        with ExitStack() as stack:
+            # The log of an agent has its own escapes. With `log_json`, it replaces both streams until the process ends.
+            if not is_agent:
+                stack.enter_context(redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))))
+                stack.enter_context(redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))))
             code = _run_command(load_schema, arguments)
         sys.stdout.flush()
         return code

@@ -24,6 +24,7 @@ from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
+from discovery.telemetry.logs import JsonLines
 from discovery.telemetry.process_memory import configure_heap
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
@@ -40,9 +41,13 @@ _log = logging.getLogger(__name__)
 
 def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
     """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
+    output, redact = sys.stdout, Redactor(loaded.secrets)
+    if loaded.options.log_json:
+        # Libraries and the interpreter write to these streams too, even after the log is closed.
+        sys.stdout, sys.stderr = JsonLines(output, logging.INFO, redact), JsonLines(sys.stderr, logging.ERROR, redact)
     print("==> Starting discovery agent...", flush=True)
     try:
-        logs = Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))
+        logs = Logs(settings.log_options(loaded.options), output, redact)
     except (ValueError, OSError) as error:
         print(f"==> {error}", file=sys.stderr)
         return 1
@@ -165,8 +170,9 @@ class _Process:
     async def _dump_metrics(self) -> None:
         await self._started.wait()
         await load_module(PROMETHEUS_MODULE)
-        sys.stderr.write(self._agent.metrics.as_prometheus().decode())
-        sys.stderr.flush()
+        # In JSON, the lines of standard error have the level `error`.
+        stream = sys.stdout if self._loaded.options.log_json else sys.stderr
+        print(self._agent.metrics.as_prometheus().decode(), end="", file=stream, flush=True)
 
     # --- Banner ------------------------------------------------------------------------------------------------------
 

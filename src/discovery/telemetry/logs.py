@@ -8,8 +8,10 @@ Source: Consul documentation (logging options, `agent/monitor`).
 
 import asyncio
 import errno
+import io
 import json
 import logging
+import math
 import os
 import re
 import socket
@@ -108,29 +110,64 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
+    """Formatter for one JSON object per line. `redact` gets each value alone, because it would damage escapes."""
+
+    def __init__(self, redact: Callable[[str], str] = str) -> None:
+        super().__init__()
+        self._redact = redact
+
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
             "@level": _level_name(record.levelno),
-            "@message": record.getMessage(),
+            "@message": self._redact(record.getMessage()),
             "@module": _subsystem(record.name),
             "@timestamp": _stamp(record.created, 6),
-            **_fields_of(record),
+            **{key: self._convert_field(key, value) for key, value in _fields_of(record).items()},
         }
         if record.exc_info:
-            line["stacktrace"] = self.formatException(record.exc_info)
+            line["stacktrace"] = self._redact(self.formatException(record.exc_info))
         return json.dumps(line, default=str)
 
+    def _convert_field(self, key: str, value: object) -> object:
+        # The name of a field can show that its value is a secret.
+        text = f"{key}={json.dumps(value, default=str) if isinstance(value, list | tuple | dict) else value}"
+        if (redacted := self._redact(text)) != text:
+            return redacted.partition("=")[2]
+        # JSON has no infinite numbers.
+        return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
-class _RedactingFormatter(logging.Formatter):
-    """Formatter that removes secrets from the output of `formatter`, including tracebacks."""
 
-    def __init__(self, formatter: logging.Formatter, logs: "Logs") -> None:
+class _RedactingFormatter(TextFormatter):
+    """Formatter that removes secrets from each line, including tracebacks."""
+
+    def __init__(self, redact: Callable[[str], str]) -> None:
         super().__init__()
-        self._formatter = formatter
-        self._logs = logs
+        self._redact = redact
 
     def format(self, record: logging.LogRecord) -> str:
-        return self._logs.redact(self._formatter.format(record))
+        return self._redact(super().format(record))
+
+
+class JsonLines(io.TextIOBase):
+    """Replacement for standard output or standard error, which writes each line of text to `stream` as a JSON log line."""
+
+    def __init__(self, stream: TextIO, level: int, redact: Callable[[str], str]) -> None:
+        self._stream = stream
+        self._level = level
+        self._formatter = JsonFormatter(redact)
+        self._incomplete_line = ""
+
+    def write(self, text: str) -> int:
+        *lines, self._incomplete_line = (self._incomplete_line + text).split("\n")
+        for line in lines:
+            if message := line.removeprefix("==>").strip():
+                record = logging.LogRecord(__name__, self._level, "", 0, message, None, None)
+                self._stream.write(self._formatter.format(record) + "\n")
+                self._stream.flush()
+        return len(text)
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
 
 
 class LogFile(logging.Handler):
@@ -162,7 +199,7 @@ class LogFile(logging.Handler):
         self._prune(path)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.write_line(self.format(record), record.created)
+        self.write_line(self.format(record), runtime.time())
 
     def write_line(self, text: str, now: float) -> None:
         """Write a line at the Unix time `now`. Raises `OSError`. If the next file cannot be created, this one continues."""
@@ -292,7 +329,10 @@ class Logs(logging.Handler):
         self._apply_levels()
 
     def _create_formatter(self, *, as_json: bool) -> logging.Formatter:
-        return _RedactingFormatter(JsonFormatter() if as_json else TextFormatter(), self)
+        def redact(text: str) -> str:
+            return self.redact(text)
+
+        return JsonFormatter(redact) if as_json else _RedactingFormatter(redact)
 
     def set_level(self, level: str) -> None:
         """Change the level of the outputs. Raises `ValueError` for an unknown level."""
