@@ -3,6 +3,7 @@
 import ipaddress
 from functools import lru_cache
 
+from discovery.model.query import DEFAULT_WAIT_SECONDS
 from discovery.model.sections import HttpConfig, Limits
 from discovery.tasks import runtime
 
@@ -17,7 +18,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     """`client_request_rate` is read only at the start."""
     discovery_max_stale: float = 0.0
     """If above 0, catalog and health queries without a consistency mode accept stale replies of at most this age."""
-    default_query_time: float = 300.0
+    default_query_time: float = DEFAULT_WAIT_SECONDS
     max_query_time: float = 600.0
     translate_wan_addrs: bool = False
     """Responses about other datacenters have WAN addresses, and all have the header `X-Consul-Translate-Addresses`."""
@@ -58,6 +59,16 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
         if not client_address or not self.allow_write_http_from:
             return True
         return _is_in_networks(client_address, self.allow_write_http_from)
+
+    def limit_wait(self, requested_ns: int) -> int:
+        """Return the nanoseconds for which a blocking query may wait at a server or in a cache.
+
+        0 leaves the choice to the server, whose `default_query_time` applies unless this agent has its own.
+        """
+        if requested_ns <= 0 and self.default_query_time == DEFAULT_WAIT_SECONDS <= self.max_query_time:
+            return 0
+        wanted_ns = requested_ns if requested_ns > 0 else round(self.default_query_time * 1e9)
+        return max(1, min(wanted_ns, round(self.max_query_time * 1e9)))
 
     def wait_seconds(self, requested_ns: int) -> float:
         """Return the time in seconds after which a blocking query returns without a change.

@@ -10,8 +10,7 @@ from msgspec.structs import replace
 T = TypeVar("T")
 
 _JITTER_FRACTION: Final = 16
-_DEFAULT_WAIT_SECONDS: Final = 300.0
-_MAX_WAIT_SECONDS: Final = 600.0
+DEFAULT_WAIT_SECONDS: Final = 300.0
 _MIN_WAIT_SECONDS: Final = 0.001
 RECOVERY_WAIT_NS: Final = 5 * 10**9
 """Wait of a blocking query after an outage. The servers may have been rebuilt, and have other data at a lower index."""
@@ -45,7 +44,7 @@ def is_blocking(request: object) -> bool:
 
 def get_wait_seconds(request: Any) -> float:
     """Return the time for which a server may delay the reply to a blocking query."""
-    return float(min(request.max_query_time / 1e9 or _DEFAULT_WAIT_SECONDS, _MAX_WAIT_SECONDS))
+    return float(request.max_query_time / 1e9 or DEFAULT_WAIT_SECONDS)
 
 
 def reduce_wait(request: Any, elapsed_seconds: float) -> Any:

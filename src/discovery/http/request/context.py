@@ -179,7 +179,10 @@ class RequestContext:
         """Return the fields of `QueryOptions`. Raises `InvalidRequest` for an invalid parameter."""
         if not (self.params or self.api.options.discovery_max_stale or "Cache-Control" in self.request.headers):
             return self.request_fields()
-        return self.consistency_options() | blocking_options(self.params) | self.request_fields()
+        fields = self.consistency_options() | blocking_options(self.params) | self.request_fields()
+        if fields.get("min_query_index"):
+            fields["max_query_time"] = self.api.options.limit_wait(fields.get("max_query_time", 0))
+        return fields
 
     def consistency_options(self) -> dict[str, Any]:
         """Return the fields of `QueryOptions` that set the consistency mode and the use of the agent's cache."""

@@ -25,7 +25,7 @@ from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.query import RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
+from discovery.model.query import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, interrupted_by, keep_running, runtime, start_task
 from discovery.telemetry import fields
@@ -41,7 +41,6 @@ REFRESH_WAIT_NS: Final = 600 * 10**9
 REMOTE_WAIT_NS: Final = 30 * 10**9
 """Duration of a refresh from another datacenter, which does not report every change of permissions."""
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
-_DEFAULT_WAIT_SECONDS: Final = 300.0
 _CATCH_UP_SECONDS: Final = 2.0
 
 
@@ -280,7 +279,7 @@ async def _wait_for_index(entry: _Entry, request: QueryOptions, catch_up_seconds
     Return True before the end of the wait if the reply does not even reach the index of the request in `catch_up_seconds`.
     """
     previous_index = entry.reply.index
-    wait_seconds = request.max_query_time / 1e9 if request.max_query_time > 0 else _DEFAULT_WAIT_SECONDS
+    wait_seconds = request.max_query_time / 1e9 if request.max_query_time > 0 else DEFAULT_WAIT_SECONDS
 
     async def wait_until_above(index: int) -> None:
         while not entry.is_dropped and index >= entry.reply.index >= previous_index:
