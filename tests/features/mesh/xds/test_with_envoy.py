@@ -43,7 +43,7 @@ DENY_WEB = [{"Name": "web", "Action": "deny"}]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    flags = (ACL, "-grpc-port=8502", "-hcl=connect { enabled = true }")
+    flags = (ACL, "-grpc-port=8502", "-alt-domain=alt.test", "-hcl=connect { enabled = true }")
     with storing_protections(), running(Cluster(tmp_path_factory.mktemp("mesh"), 1, clients=1, flags=flags)) as cluster:
         yield cluster
 
@@ -354,7 +354,10 @@ def test_ingress_gateway_serves_tcp_http_and_tls(mesh: Mesh) -> None:
         connection.sock = trust_active_root(mesh).wrap_socket(connection.sock, server_hostname="shop.example")
         assert request(connection, Host=f"shop.example:{secure}") == "api-v1"
         names = {name for kind, name in connection.sock.getpeercert()["subjectAltName"] if kind == "DNS"}  # type: ignore
-        assert names == {"shop.example", "*.ingress.consul", "*.ingress.dc1.consul"}
+        assert names == {
+            "shop.example",
+            *(f"*.ingress.{domain}" for domain in ("consul", "dc1.consul", "alt.test", "dc1.alt.test")),
+        }
         with mesh.entry(INTENTIONS, "api", Sources=[{"Name": "edge", "Action": "deny"}]):
             mesh.expect("403", plain, Host="api.ingress.consul")
     mesh.expect(REFUSED, tcp)

@@ -43,7 +43,10 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             access=agent.access,
             advertise_address=options.advertise_addr,
             dns=lambda: reads.DnsRules(
-                options.domain.strip("."), agent.options.dns_config.only_passing, options.translate_wan_addrs
+                options.domain.strip("."),
+                agent.options.dns_config.only_passing,
+                options.translate_wan_addrs,
+                options.alt_domain.strip("."),
             ),
             is_leaving=lambda: agent.is_leaving,
             queries=queries,

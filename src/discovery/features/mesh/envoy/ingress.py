@@ -1,6 +1,6 @@
 """Resources of an ingress gateway: a listener for each port of its config entry."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from discovery.model.config_entries import WILDCARD
 from discovery.model.proxy_values import HOST_NAME
@@ -25,12 +25,13 @@ def list_services(entry: Json) -> list[Json]:
     return [service for listener in entry.get("Listeners") or () for service in listener.get("Services") or ()]
 
 
-def list_certificate_names(entry: Json, datacenter: str, dns_domain: str) -> tuple[str, ...]:
+def list_certificate_names(entry: Json, datacenter: str, dns_domains: Sequence[str]) -> tuple[str, ...]:
     """Return the DNS names that the certificate of the gateway needs."""
     if not any(_merge_tls(entry, listener).get("Enabled") for listener in entry.get("Listeners") or ()):
         return ()
     hosts = {host.partition(":")[0] for service in list_services(entry) for host in service.get("Hosts") or () if host.isascii()}
-    return tuple(sorted({f"*.ingress.{dns_domain}", f"*.ingress.{datacenter}.{dns_domain}", *hosts}))
+    wildcards = {name for domain in dns_domains for name in (f"*.ingress.{domain}", f"*.ingress.{datacenter}.{domain}")}
+    return tuple(sorted(wildcards | hosts))
 
 
 def build_ingress(inputs: IngressInputs) -> Resources:

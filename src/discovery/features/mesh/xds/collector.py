@@ -1,6 +1,6 @@
 """Collection of the inputs of one proxy from the latest results of its queries."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
@@ -92,13 +92,13 @@ class Collector:
         self.is_complete = True
         self.problems: list[str] = []
 
-    async def collect(self, dns_domain: str, checks: CheckPaths | None) -> Build | None:
+    async def collect(self, dns_domains: Sequence[str], checks: CheckPaths | None) -> Build | None:
         """Return the function that builds the resources, or None while an input is unknown without which none must be sent.
 
         `checks` is None if the agent cannot know whether the proxy exposes them, because it does not read the defaults.
         """
         if self._service.kind in (INGRESS, API_GATEWAY):
-            build = await self._collect_ingress(dns_domain)
+            build = await self._collect_ingress(dns_domains)
         elif self._service.kind == TERMINATING:
             build = await self._collect_terminating()
         elif self._service.kind == MESH_GATEWAY:
@@ -336,7 +336,7 @@ class Collector:
 
     # --- Gateways -----------------------------------------------------------------------------------------------------
 
-    async def _collect_ingress(self, dns_domain: str) -> Build | None:
+    async def _collect_ingress(self, dns_domains: Sequence[str]) -> Build | None:
         """Collect for an ingress or API gateway. It waits for all chains, because routes without one interrupt its service."""
         is_ingress = self._service.kind == INGRESS
         if is_ingress:
@@ -350,7 +350,7 @@ class Collector:
             self.problems.append(f"all ports are closed: its entry {excess}")
             entry = {}
         common = self._collect_common(
-            ingress.list_certificate_names(entry, self._caller.datacenter, dns_domain) if is_ingress else ()
+            ingress.list_certificate_names(entry, self._caller.datacenter, dns_domains) if is_ingress else ()
         )
         names = {service["Name"] for service in (ingress if is_ingress else api_gateway).list_services(entry)}
         if is_ingress and WILDCARD in names:

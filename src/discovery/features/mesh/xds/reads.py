@@ -103,6 +103,11 @@ class DnsRules(NamedTuple):
     domain: str
     only_passing: bool
     translate_wan_addrs: bool
+    alt_domain: str = ""
+
+    @property
+    def domains(self) -> tuple[str, ...]:
+        return (self.domain, self.alt_domain) if self.alt_domain else (self.domain,)
 
 
 async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:

@@ -255,7 +255,7 @@ class _Session:
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
         collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
-        build = await collector.collect(self._server.dns().domain, self._find_checks())
+        build = await collector.collect(self._server.dns().domains, self._find_checks())
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
