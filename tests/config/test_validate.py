@@ -309,6 +309,24 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
         ),
         ('session_ttl_min = "5s" server = true', []),
         ("raft_protocol = 3", []),
+        ('dns_config { cache_max_age = "1m" }', ["dns_config.cache_max_age has no effect without dns_config.use_cache"]),
+        (
+            'dns_config { serve_stale_ttl = "1m" }',
+            ["dns_config.serve_stale_ttl has no effect without dns_config.serve_stale_for"],
+        ),
+        ("server = true limits { rpc_rate = 5 }", ["limits.rpc_rate has no effect on a server. Use limits.request_limits"]),
+        ("limits { rpc_max_burst = 5 }", ["limits.rpc_max_burst has no effect without limits.rpc_rate"]),
+        (
+            'server = false limits { request_limits { mode = "enforcing" } }',
+            ["limits.request_limits.mode has no effect on a client agent. Set it on the servers, or use limits.rpc_rate"],
+        ),
+        (
+            "server = true limits { request_limits { read_rate = 5 } }",
+            ["limits.request_limits.read_rate has no effect without limits.request_limits.mode"],
+        ),
+        ("log_rotate_bytes = 5", ["log_rotate_bytes has no effect without log_file"]),
+        ('syslog_facility = "LOCAL1"', ["syslog_facility has no effect without enable_syslog"]),
+        ('syslog_facility = "LOCAL0" log_rotate_duration = "24h" limits { rpc_rate = -1 rpc_max_burst = 1000 }', []),
         ("protocol = 3", ["protocol has no effect yet (flags-1.hcl:1:1)"]),
         (
             "verify_raft_hostname = false",

@@ -17,6 +17,7 @@ _SERVER_KEYS: Final = ("connect.ca_", "gossip_wan.")
 _HARMLESS_KEYS: Final = (
     "retry_interval", "retry_interval_wan", "retry_max", "retry_max_wan", "dns_config.recursor_timeout",
     "telemetry.statsd_address", "telemetry.statsite_address", "telemetry.dogstatsd_addr",
+    "limits.rpc_rate", "limits.rpc_max_burst", "limits.rpc_handshake_timeout", "limits.https_handshake_timeout",
 )  # fmt: skip
 _DEFAULT_IF_EMPTY: Final = ("tls_min_version", "acl.down_policy")
 

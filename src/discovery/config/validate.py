@@ -56,6 +56,9 @@ _NOT_NEGATIVE: Final = (
 _POSITIVE: Final = (
     "backup.timeout",
     "dns_config.recursor_timeout",
+    "limits.https_handshake_timeout",
+    "limits.rpc_handshake_timeout",
+    "limits.rpc_max_burst",
     "ranges.processes",
     "ranges.merge_after",
     "ranges.repair_after",
@@ -294,6 +297,7 @@ def _validate_limits(limits: Limits, errors: ErrorCollector) -> None:
         ("limits.request_limits.read_rate", limits.request_limits.read_rate),
         ("limits.request_limits.write_rate", limits.request_limits.write_rate),
         ("limits.client_request_rate", limits.client_request_rate),
+        ("limits.rpc_rate", limits.rpc_rate),
     ):
         if rate == 0:
             errors.add(f"{key} cannot be 0, which would refuse all requests. Use -1 for no limit", key)

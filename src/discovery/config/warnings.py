@@ -6,6 +6,7 @@ Source: Consul's observed warnings.
 import ipaddress
 import re
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -153,8 +154,7 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
             yield f'"{key}" is a Consul Enterprise configuration and will have no effect ({setting.location})'
         elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != known.default:
             yield f"{key} has no effect yet ({setting.location})"
-    if options.telemetry.dogstatsd_tags and not options.telemetry.dogstatsd_addr:
-        yield "telemetry.dogstatsd_tags has no effect without telemetry.dogstatsd_addr"
+    yield from _find_unused_settings(options, settings)
     if options.session_ttl_min != known_keys()["session_ttl_min"].default and not options.server:
         yield "session_ttl_min has no effect on a client agent. Set it on the servers, which check the TTL of sessions"
     if "performance.raft_multiplier" in settings and options.performance.raft_multiplier != 1 and options.dev_mode:
@@ -169,6 +169,27 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
         for host in getattr(options, key):
             if is_cloud_join(host):
                 yield from (f"{key}: {warning}" for warning in check_cloud_join(host))
+
+
+def _find_unused_settings(options: Options, settings: Settings) -> Iterator[str]:
+    """Yield a warning for each value, other than a default, that has an effect only with another key or in another role."""
+    dns, limits, telemetry = options.dns_config, options.limits, options.telemetry
+    # Prefix of the keys, whether they are used, and the end of the warning.
+    conditions = (
+        ("dns_config.cache_max_age", dns.use_cache, "without dns_config.use_cache"),
+        ("dns_config.serve_stale_ttl", dns.serve_stale_for > 0, "without dns_config.serve_stale_for"),
+        ("limits.rpc_rate", not options.server, "on a server. Use limits.request_limits"),
+        ("limits.rpc_max_burst", limits.rpc_rate > 0, "without limits.rpc_rate"),
+        ("limits.request_limits.", options.server, "on a client agent. Set it on the servers, or use limits.rpc_rate"),
+        ("limits.request_limits.", "limits.request_limits.mode" in settings, "without limits.request_limits.mode"),
+        ("log_rotate_", bool(options.log_file), "without log_file"),
+        ("syslog_facility", options.enable_syslog, "without enable_syslog"),
+        ("telemetry.dogstatsd_tags", bool(telemetry.dogstatsd_addr), "without telemetry.dogstatsd_addr"),
+    )
+    for key in settings:
+        reason = next((reason for prefix, is_used, reason in conditions if key.startswith(prefix) and not is_used), "")
+        if reason and attrgetter(key)(options) != known_keys()[key].default:
+            yield f"{key} has no effect {reason}"
 
 
 def check_gossip_encryption(options: Options) -> Iterator[str]:

@@ -87,9 +87,10 @@ class Listener:
     """Accepts connections and creates the protocol that the type byte selects.
 
     `handshake_timeout` is the time in seconds for the type byte and the TLS handshake, and `first_message_timeout` the time for
-    the first message after it. `max_per_client` limits the number of connections from one IP address. A client at its limit can
-    still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the protocol for clients
-    without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never wait for others.
+    the first message after it. `max_per_client` limits the connections from one IP address, unless it is 0. A client at
+    its limit can still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the
+    protocol for clients without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never
+    wait for others.
     Such a host may have `extra_per_server` more connections. Those that go to one of `child_processes` count only there.
     `check_type` gets the type byte of each supported connection, and may raise `HandshakeRefused`.
     """
@@ -187,7 +188,7 @@ class Listener:
         peer = join_host_port(client, address[1])
         slots = self._slots.setdefault(client, {})
         limit = self.max_per_client + (self._extra_per_server if self._extra_per_server and self._is_server(client) else 0)
-        if len(slots) >= limit and not self._close_silent_connection(client, slots):
+        if self.max_per_client > 0 and len(slots) >= limit and not self._close_silent_connection(client, slots):
             reason = f"the client has {limit} connections, which is the limit"
             self._limited_log.warning("refusing connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client")
             sock.close()
