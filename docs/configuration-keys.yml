@@ -234,15 +234,15 @@ DNS:
   dns_config.enable_truncate: Whether a shortened UDP response has the flag that makes clients retry over TCP.
   dns_config.only_passing: Whether instances with a warning are omitted, like critical ones.
   dns_config.disable_compression: Whether names in responses stay uncompressed.
-  dns_config.udp_answer_limit: Largest number of records in a UDP response to a client without EDNS.
+  dns_config.udp_answer_limit: Largest number of records in a UDP response to a client without EDNS. Values above 8 count as 8.
   dns_config.udp_size_limit: Size in bytes of the largest UDP response to a public address.
   dns_config.udp_size_limit_private: Size in bytes of the largest UDP response to a loopback or private address.
   dns_config.a_record_limit: Largest number of A and AAAA records in a response. 0 means no limit.
   dns_config.recursor_timeout: Time in which a recursor must respond.
   dns_config.recursor_strategy: Order in which recursors are tried, `sequential` or `random`.
   dns_config.enable_additional_node_meta_txt: Whether responses include node metadata as additional TXT records.
-  dns_config.use_cache: Whether lookups use the agent's [cache](dns.md#caching).
-  dns_config.cache_max_age: Age from which `use_cache` reads a result again. 0 means no limit.
+  dns_config.use_cache: Whether the agent keeps the results of lookups, and answers with them during an [outage](dns.md#outages).
+  dns_config.cache_max_age: Largest age of a prepared query's result that `use_cache` returns during an outage. 0 means three days.
   dns_config.serve_stale_for: Largest age of a cached response during an [outage](dns.md#outages). 0 disables such responses.
   dns_config.reuse_port: Whether several agents on this machine may [share the DNS port](read-replicas.md#use-more-cores-of-one-machine).
   dns_config.serve_stale_ttl: TTL of the records in a response from `serve_stale_for`.
@@ -272,8 +272,8 @@ Limits:
   limits.http_max_conns_per_client: Largest number of HTTP connections from one address.
   limits.https_handshake_timeout: Time in which an HTTPS client must complete the handshake.
   limits.rpc_handshake_timeout: Time in which a new connection to the server port must complete its handshake.
-  limits.rpc_max_conns_per_client: Largest number of connections to the server port from one address.
-  limits.rpc_rate: Requests per second that this agent sends to servers. -1 means no limit.
+  limits.rpc_max_conns_per_client: Largest number of connections to the server port from one address. 0 means no limit.
+  limits.rpc_rate: Requests per second that a client agent sends to servers. -1 means no limit.
   limits.rpc_max_burst: Number of requests that may exceed `limits.rpc_rate` at once.
   limits.request_limits.mode: Treatment of requests above the next two rates, `disabled`, `permissive` (log) or `enforcing`.
   limits.request_limits.read_rate: Reads per second that this server executes. -1 means no limit.
@@ -362,9 +362,9 @@ Issued certificates:
   connect.ca_config: Initial settings of the authority. Later, only the HTTP API changes them.
 
 Logs and metrics:
-  log_level: Lowest level that is logged, `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`.
+  log_level: Lowest level that is logged, `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`. Child processes log nothing below `INFO`.
   log_sublevels: Levels that replace `log_level` for subsystems such as `agent.http`.
-  log_json: Whether each log line is a JSON object.
+  log_json: Whether each line of the log, of standard output and of standard error is a [JSON object](agents.md#change-the-log-level).
   log_file: File or folder to which the log is also written.
   log_rotate_bytes: Size in bytes at which a new log file begins. 0 means no limit.
   log_rotate_duration: Time after which a new log file begins.

@@ -74,6 +74,9 @@ def receive_until(connection: socket.socket, text: str) -> None:
 
 
 @pytest.mark.processes("real clock")
+@pytest.mark.effect_of(
+    "telemetry.statsd_address", "telemetry.statsite_address", "telemetry.dogstatsd_addr", "telemetry.dogstatsd_tags"
+)
 def test_agent_sends_to_all_collectors_and_reconnects(tmp_path: Path) -> None:
     with (
         socket.socket(type=socket.SOCK_DGRAM) as statsd,

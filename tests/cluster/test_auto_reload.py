@@ -29,6 +29,7 @@ def wait_for_services(agent: Agent, *names: str) -> None:
     until(lambda: set(agent.http("GET", "/v1/agent/services")) == set(names), f"the services {names}")
 
 
+@pytest.mark.effect_of("log_level", "log_sublevels")
 def test_sublevels_apply_at_start_and_after_reload(agent: Agent, folder: Path) -> None:
     assert "[INFO]  agent.server:" in agent.log()
     assert "[INFO]  agent:" not in agent.log()

@@ -54,6 +54,7 @@ def test_finding_8_common_options_are_not_ignored(tmp_path: Path, capsys: pytest
     assert "no effect" not in capsys.readouterr().err
 
 
+@pytest.mark.effect_of("log_json")
 def test_finding_10_json_log_has_separate_fields(server: Agent) -> None:
     event = find_events(server, "cluster leadership acquired")[0]
     assert (event["@message"], type(event["term"])) == ("cluster leadership acquired", int)

@@ -44,7 +44,7 @@ def read_applied_index(server: Agent) -> int:
     return int(server.http("GET", "/v1/agent/self")["Stats"]["raft"]["applied_index"])
 
 
-@pytest.mark.effect_of("read_replica")
+@pytest.mark.effect_of("read_replica", "dns_config.reuse_port")
 def test_read_replicas_share_dns_port_and_serve_without_leader(tmp_path: Path) -> None:
     address = fresh_address()
     with run_replicas(tmp_path, address) as (voter, *replicas):

@@ -57,6 +57,7 @@ def test_fast_client_cannot_use_up_the_limit_for_all(tmp_path: Path) -> None:
         assert cluster.leader() is leader
 
 
+@pytest.mark.effect_of("limits.request_limits.mode", "limits.request_limits.write_rate")
 def test_reload_enables_changes_and_disables_limits(tmp_path: Path) -> None:
     file = tmp_path / "limits.hcl"
     file.write_text("")

@@ -12,6 +12,7 @@ from tests.cluster.agents import HTTP_PORT, run_agent
 pytestmark = pytest.mark.processes("signals")
 
 
+@pytest.mark.effect_of("http_config.allow_write_http_from")
 def test_reset_connection_does_not_count_as_a_client_of_the_socket_file(tmp_path: Path) -> None:
     with run_agent(tmp_path, "dev", "-dev", '-hcl=http_config { allow_write_http_from = ["127.0.0.9/32"] }') as agent:
         address = (agent.address, HTTP_PORT)

@@ -54,6 +54,7 @@ def test_phone_shows_what_is_down_since_when_and_why(tab: Tab, shop: Agent) -> N
     expect(tab.page.get_by_text("Key app/ledger/pool")).to_be_visible()
 
 
+@pytest.mark.effect_of("ui_config.dashboard_url_templates")
 def test_service_shows_versions_and_their_use(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/services")
     tab.press("j", "j", "j", "o")

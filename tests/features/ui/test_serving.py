@@ -35,6 +35,7 @@ def get(agent: Agent, path: str, encoding: str = "identity") -> tuple[int, http.
 
 
 @pytest.mark.parametrize("path", ["/", "/tools/ui"])
+@pytest.mark.effect_of("ui", "ui_content_path")
 def test_root_redirects_to_content_path(agent: Agent, path: str) -> None:
     status, headers, _ = get(agent, path)
     assert (status, headers["Location"]) == (301, "/tools/ui/")
@@ -95,6 +96,7 @@ def test_interface_is_off_by_default(tmp_path: Path) -> None:
             assert b"Set ui_config { enabled = true }" in body
 
 
+@pytest.mark.effect_of("ui_dir")
 def test_ui_dir_serves_only_files_inside_it(tmp_path: Path) -> None:
     folder = tmp_path / "files"
     folder.mkdir()
