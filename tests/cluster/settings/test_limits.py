@@ -8,7 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, SERVER_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running
+from tests.cluster.agents import (
+    HTTP_PORT,
+    SERVER_PORT,
+    Agent,
+    Cluster,
+    current_back_end,
+    fresh_address,
+    run_agent,
+    running,
+    until,
+)
 from tests.transport.certificates import Authority
 
 HTTPS_PORT, GRPC_PORT = 8501, 8502
@@ -44,13 +54,17 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     ],
 )
 def test_connection_above_the_limit_is_refused(server: Agent, port: int, limit: int) -> None:
-    source = (fresh_address(), 0)
-    with contextlib.ExitStack() as stack:
-        # The timeout is shorter than that of the handshake, after which the agent would close any connection.
-        *_, last = [stack.enter_context(socket.create_connection((server.address, port), 4, source)) for _ in range(limit + 1)]
-        if port == HTTP_PORT:
-            last.sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert last.recv(12) == (b"HTTP/1.1 429" if port == HTTP_PORT else b"")
+    def is_last_refused() -> bool:
+        target, source = (server.address, port), (fresh_address(), 0)
+        with contextlib.ExitStack() as stack:
+            # The timeout is shorter than that of the handshake, after which the agent would close any connection.
+            *_, last = [stack.enter_context(socket.create_connection(target, 4, source)) for _ in range(limit + 1)]
+            if port == HTTP_PORT:
+                last.sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            return last.recv(12) == (b"HTTP/1.1 429" if port == HTTP_PORT else b"")
+
+    # On a slow machine, the server port may close the first connection instead, because it has been silent for a second.
+    until(is_last_refused, "the refusal of the last connection")
 
 
 @pytest.mark.parametrize(
