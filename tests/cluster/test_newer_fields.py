@@ -132,6 +132,7 @@ def test_failover_targets_exclude_nearest_datacenters(agent: Agent) -> None:
     assert b"Targets cannot be populated" in agent.status_of("POST", "/v1/query", {"Name": "both", "Service": service})[2]
 
 
+@pytest.mark.effect_of("catalog-check/Definition.SessionName")
 def test_session_check_shows_whether_session_exists(agent: Agent) -> None:
     register_in_catalog(agent, "job", Check={"CheckID": "c", "Type": "session", "Definition": {"SessionName": "lead"}})
     session = agent.http("PUT", "/v1/session/create", {"Node": "job", "Name": "lead", "NodeChecks": ["c"]})["ID"]

@@ -82,6 +82,7 @@ def test_cached_responses_are_counted_and_end_with_recovery(agent: Agent) -> Non
     assert len(agent.dns("web.service.consul").rr) == 2
 
 
+@pytest.mark.effect_of("service/PanicThreshold")
 def test_definitions_accept_only_valid_threshold(agent: Agent) -> None:
     until(lambda: look_up(agent, "/v1/health/service/file?passing") == (1, True), "the service of the file")
     agent.http("PUT", "/v1/agent/service/register", {"Name": "api", "PanicThreshold": 0.25})

@@ -134,13 +134,10 @@ class FakeServices:
     def checks(self) -> Mapping[str, HealthCheck]:
         return self.check_by_id
 
-    def add_service(
-        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
-    ) -> list[NodeService]:
-        services = [NodeService(id=spec.id, service=spec.name)]
-        permit(services, [])
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+        permit([NodeService(id=spec.id, service=spec.name)], [])
         self._record_call("add_service", spec, replace_existing_checks)
-        return services
+        return []
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
         return []
@@ -148,9 +145,10 @@ class FakeServices:
     def remove_service(self, service_id: str) -> None:
         self._record_call("remove_service", service_id)
 
-    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
+    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
         permit([], [spec])
         self._record_call("add_check", spec)
+        return []
 
     def remove_check(self, check_id: str) -> None:
         self._record_call("remove_check", check_id)

@@ -138,6 +138,7 @@ def test_only_deregistration_everywhere_survives_agent_restart(cluster: Cluster)
     until(lambda: passing(server, "web"), "the new registration")
 
 
+@pytest.mark.effect_of("service/EnableTagOverride")
 def test_catalog_tags_are_adopted_only_with_tag_override(cluster: Cluster) -> None:
     server, client = cluster.servers[0], cluster.clients[0]
     for name, allowed in (("mine", False), ("shared", True)):

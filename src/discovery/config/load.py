@@ -176,13 +176,18 @@ def _select_cloud_joins(options: Options) -> Options:
     return msgspec.structs.replace(options, **hosts)
 
 
-def read_services(path: Path) -> list[dict[str, object]]:
+def read_services(path: Path, warn: Callable[[str], object] = lambda text: None) -> list[dict[str, object]]:
     """Return the service definitions of a file or directory, as bodies of the HTTP API. Raise `ConfigError`.
 
-    Other settings are only checked for their syntax and types.
+    Other settings are only checked for their syntax and types. `warn` gets the parts of definitions that are left out.
     """
     found: list[dict[str, object]] = []
     for decoded in _decode_all([*read_files((path,), "", [])]):
+        for text in decoded.warnings:
+            if text.startswith("service"):
+                warn(text)
+        if checks := decoded.settings.get("checks"):
+            warn(f"a check outside a service block is not registered, move it into one ({checks.location})")
         if "services" in decoded.settings:
             services = decoded.settings["services"].value
             assert isinstance(services, list)

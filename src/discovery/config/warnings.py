@@ -8,8 +8,13 @@ import re
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
+import msgspec
+
+from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
+from discovery.model.definitions import CheckSpec, ServiceSpec
+from discovery.model.duration import decode_duration
 from discovery.model.feature import Feature
 from discovery.model.support import find_definition_gaps
 
@@ -30,6 +35,8 @@ EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
 LAN_KEYRING: Final = "serf/local.keyring"
 """File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
+_Spec = TypeVar("_Spec", CheckSpec, ServiceSpec)
+
 
 def find_warnings(features: Sequence[Feature], options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about the complete configuration."""
@@ -48,8 +55,27 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
     for number, definition in enumerate(options.services):
-        for gap in find_definition_gaps(definition):
-            yield f"service {definition.get('ID') or definition.get('Name')}: {gap} ({settings['services'].items[number]})"
+        for text in (*find_definition_gaps(definition), *_check_checks_of_service(definition, options.check_output_max_size)):
+            yield f"service {definition.get('ID') or definition.get('Name')}: {text} ({settings['services'].items[number]})"
+    for number, definition in enumerate(options.checks):
+        if check := _convert_if_valid(definition, CheckSpec):
+            for text in find_check_warnings(check, options.check_output_max_size):
+                yield f"{text} ({settings['checks'].items[number]})"
+
+
+def _check_checks_of_service(definition: object, output_limit: int) -> Iterator[str]:
+    if service := _convert_if_valid(definition, ServiceSpec):
+        yield from find_service_check_warnings(service, output_limit)
+        if service.connect and (sidecar := service.connect.sidecar_service):
+            yield from _check_checks_of_service({**sidecar, "ID": f"{service.id or service.name}-sidecar-proxy"}, output_limit)
+
+
+def _convert_if_valid(definition: object, kind: type[_Spec]) -> _Spec | None:
+    """Return a definition as a record, or None if it has an error, which `daemon/preflight.py` reports."""
+    try:
+        return msgspec.convert(definition, kind, dec_hook=decode_duration)
+    except msgspec.ValidationError:
+        return None
 
 
 def find_deprecation_warnings(settings: Settings) -> Iterator[str]:

@@ -221,23 +221,6 @@ def is_periodic(spec: CheckSpec) -> bool:
     return is_script(spec) or bool(spec.http or spec.tcp or spec.udp or spec.grpc or spec.h2ping or spec.os_service)
 
 
-def get_check_type(spec: CheckSpec) -> str:
-    """Return the `Type` of a check. If a definition has several types, only this one runs."""
-    types = {
-        "ttl": spec.ttl > 0,
-        "http": spec.http,
-        "tcp": spec.tcp,
-        "udp": spec.udp,
-        "grpc": spec.grpc,
-        "docker": spec.docker_container_id,
-        "script": spec.args or spec.script_args,
-        "h2ping": spec.h2ping,
-        "os_service": spec.os_service,
-        "alias": spec.alias_service or spec.alias_node,
-    }
-    return next((name for name, given in types.items() if given), "")
-
-
 def require_scripts_allowed(spec: CheckSpec, source: str, settings: Settings) -> None:
     """Refuse a script check that the configuration does not allow. Raises `InvalidRequest`."""
     if not is_script(spec) or settings.enable_script_checks:

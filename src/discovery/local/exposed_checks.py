@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.model.definitions import CheckSpec
+from discovery.model.definitions import CheckSpec, get_check_type
 from discovery.model.identifiers import FoldedDict, join_host_port
 from discovery.model.limits import MAX_PORT
 from discovery.model.records import ExposePath, NodeService
@@ -22,7 +22,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .checks.http_request import HttpError, parse_url
 from .checks.open_connection import DialError, split_address
-from .definitions import get_check_type
 from .persist import Folder, SavedPort
 from .registry import Registry
 from .settings import Settings

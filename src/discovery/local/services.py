@@ -19,7 +19,8 @@ from typing import Final
 import msgspec
 
 from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, unknown_id_error
-from discovery.model.definitions import CheckSpec, ServiceSpec
+from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
+from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
@@ -43,7 +44,7 @@ from discovery.telemetry import fields
 from .central_config import CentralConfig
 from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.http import HttpClient
-from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
+from .checks.periodic import Periodic
 from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
@@ -54,7 +55,6 @@ from .definitions import (
     STATUSES,
     assign_check_id,
     create_node_service,
-    get_check_type,
     require_scripts_allowed,
 )
 from .diff import normalize_service
@@ -82,8 +82,6 @@ _log = logging.getLogger(__name__)
 
 REAP_INTERVAL_SECONDS: Final = 5.0
 """Interval at which services are deregistered whose checks have been critical for too long."""
-_MIN_REAP_SECONDS: Final = 60.0
-"""Smallest effective value of `deregister_critical_service_after`."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _ZERO_DURATION: Final = "0s"
@@ -212,10 +210,8 @@ class LocalState:
 
     # --- Services ----------------------------------------------------------------------------------------------------
 
-    def add_service(
-        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
-    ) -> list[NodeService]:
-        """Register a service through the API, and return it with its sidecar. Raises `DiscoveryError`.
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+        """Register a service through the API, and return warnings about fields without effect. Raises `DiscoveryError`.
 
         An invalid definition changes nothing. `permit` gets the service, its sidecar and their checks. No registration ends
         a maintenance mode.
@@ -239,7 +235,9 @@ class LocalState:
             for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
                 if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
                     self.remove_check(check_id)
-        return services
+        warnings = [str(gap) for each in services for gap in find_service_gaps(each)]
+        limit = self._settings.check_output_max_size
+        return warnings + [text for each in prepared for text in find_service_check_warnings(each.spec, limit)]
 
     def _register(self, prepared: PreparedService) -> None:
         """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""
@@ -362,8 +360,11 @@ class LocalState:
 
     # --- Checks ------------------------------------------------------------------------------------------------------
 
-    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
-        """Register a check through the API. Raises `DiscoveryError`. An invalid definition changes nothing."""
+    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
+        """Register a check through the API, and return the warnings. Raises `DiscoveryError`.
+
+        An invalid definition changes nothing.
+        """
         require_sizes(spec)
         permit([], [assign_check_id(spec)])
         service = self._registry.services.get(spec.service_id)
@@ -374,6 +375,7 @@ class LocalState:
         self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)
         if is_new and service is not None:
             self._save_service(service.as_registered)
+        return list(find_check_warnings(prepared, self._settings.check_output_max_size))
 
     def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False, unset_duration: str = "") -> None:
         previous = self._registry.checks.get(spec.check_id)
@@ -389,8 +391,6 @@ class LocalState:
         stored = self._states.load_valid(spec) if previous is None else None
         status, output = stored or _find_initial_result(spec, previous, restored)
         output = "" if self._settings.discard_check_output else output
-        if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
-            _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
         check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
         runner = self._create_runner(spec, status, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
@@ -749,7 +749,7 @@ class LocalState:
             service_id, spec = entry.check.service_id, entry.spec
             if spec is None or not service_id or entry.critical_since is None or spec.deregister_critical_service_after <= 0:
                 continue
-            limit = max(_MIN_REAP_SECONDS, spec.deregister_critical_service_after.seconds) + spec.startup_grace.seconds
+            limit = max(MIN_DEREGISTER_SECONDS, spec.deregister_critical_service_after.seconds) + spec.startup_grace.seconds
             if now - entry.critical_since > limit and service_id in self._registry.services:
                 values = fields(service=service_id, check=check_id, timeout=f"{limit:g}s")
                 _log.info("service deregistered, one of its checks was critical for too long", extra=values)

@@ -124,16 +124,14 @@ class LocalServices(Protocol):
         """Return the service with its `content_hash`, or None if it does not exist."""
 
     def checks(self) -> Mapping[str, HealthCheck]: ...
-    def add_service(
-        self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all
-    ) -> list[NodeService]:
-        """Register a service, after `permit` has allowed it. Return it with its sidecar."""
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+        """Register a service, after `permit` has allowed it. Return warnings about fields without effect."""
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
         """Return the automatic sidecars that are removed together with a service."""
 
     def remove_service(self, service_id: str) -> None: ...
-    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
+    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
         """Register a check, after `permit` has allowed it."""
 
     def remove_check(self, check_id: str) -> None: ...

@@ -3,11 +3,15 @@
 Field names are Consul's. A field that is not given has its zero value. The package `local` applies the defaults.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from .duration import Duration
 from .naming import always, new_list, null
 from .records import AiRole, Connect, Locality, Proxy, Record, ServiceAddress, ServicePort, Weights
+
+MIN_INTERVAL_SECONDS: Final = 1.0
+MIN_DEREGISTER_SECONDS: Final = 60.0
+"""Smallest effective value of `deregister_critical_service_after` in a check of an agent."""
 
 
 class CheckSpec(Record, frozen=True, kw_only=True):
@@ -86,3 +90,20 @@ class ServiceSpec(Record, frozen=True, kw_only=True):
     ai: AiRole | None = None
     panic_threshold: float = 0.0
     """Share of healthy instances below which lookups return all instances. Not an option of Consul."""
+
+
+def get_check_type(spec: CheckSpec) -> str:
+    """Return the `Type` of a check. If a definition has several types, only this one runs."""
+    types = {
+        "ttl": spec.ttl > 0,
+        "http": spec.http,
+        "tcp": spec.tcp,
+        "udp": spec.udp,
+        "grpc": spec.grpc,
+        "docker": spec.docker_container_id,
+        "script": spec.args or spec.script_args,
+        "h2ping": spec.h2ping,
+        "os_service": spec.os_service,
+        "alias": spec.alias_service or spec.alias_node,
+    }
+    return next((name for name, given in types.items() if given), "")

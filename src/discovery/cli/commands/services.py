@@ -1,6 +1,7 @@
 """`services`: services of the agent."""
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ def _register(args: Arguments) -> None:
         raise CommandError("Service registration requires at least one argument or flags.")
     if args.positional and args.text("name"):
         raise CommandError("Service registration requires arguments or -id, not both.")
-    services = _read_files(args.positional) if args.positional else [_create_from_flags(args)]
+    services = _read_files(args.positional, _warn) if args.positional else [_create_from_flags(args)]
     client, done = create_client(args), []
     for service in services:
         name = service.get("Name", "")
@@ -61,16 +62,20 @@ def _deregister(args: Arguments) -> None:
 # --- Definitions ----------------------------------------------------------------------------------------------------
 
 
-def _read_files(names: tuple[str, ...]) -> list[dict[str, Any]]:
+def _warn(text: str) -> None:
+    print(f"Warning: {text}", file=sys.stderr)
+
+
+def _read_files(names: tuple[str, ...], warn: Callable[[str], object] = lambda text: None) -> list[dict[str, Any]]:
     """Return the service definitions of all files. An error in any file ends the command before the first request."""
-    return [service for name in names for service in _read_path(Path(name))]
+    return [service for name in names for service in _read_path(Path(name), warn)]
 
 
-def _read_path(path: Path) -> list[dict[str, Any]]:
+def _read_path(path: Path, warn: Callable[[str], object]) -> list[dict[str, Any]]:
     if path.is_file() and path.suffix.removeprefix(".") not in FORMATS:
         print(f"skipping file {path}, extension must be .hcl or .json", file=sys.stderr)
     try:
-        return read_services(path)
+        return read_services(path, warn)
     except ConfigError as error:
         raise CommandError(f"Error: {error}") from None
 

@@ -26,7 +26,6 @@ from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
-from discovery.model.support import find_service_gaps
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
@@ -335,8 +334,7 @@ async def register_service(context: RequestContext) -> Reply:
     replace = "replace-existing-checks" in context.params
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
-    added = context.api.services.add_service(spec, replace_existing_checks=replace, permit=await create_permit(context))
-    context.warn(gap for service in added for gap in find_service_gaps(service))
+    context.warn(context.api.services.add_service(spec, replace_existing_checks=replace, permit=await create_permit(context)))
     return await _reply_when_synced(context)
 
 
@@ -377,7 +375,7 @@ async def register_check(context: RequestContext) -> Reply:
         raise InvalidRequest("Bad check status")
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
-    context.api.services.add_check(spec, permit=await create_permit(context))
+    context.warn(context.api.services.add_check(spec, permit=await create_permit(context)))
     return await _reply_when_synced(context)
 
 

@@ -14,6 +14,7 @@ from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
+from discovery.model.check_fields import find_catalog_warnings
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
@@ -62,11 +63,12 @@ _deregister_body: Final = Decoder(DeregisterBody)
 
 @documented("Registers a node, and optionally a service and checks.", params=COMMON, body=RegisterRequest, reply=bool)
 async def register(context: RequestContext) -> Reply:
-    body = await context.decode_body(_register_body)
+    body = await context.decode_body(_register_body, to_catalog=True)
     context.require_addressable(body.node, body.service.service if body.service else "")
     request = msgspec.structs.replace(body, datacenter=body.datacenter or context.datacenter, token=context.token, switched_by="")
     await context.call(methods.CATALOG_REGISTER, request)
     context.warn(find_service_gaps(body.service))
+    context.warn(find_catalog_warnings(body))
     warn_of_owning_agent(context, request)
     return context.boolean_reply(True)
 

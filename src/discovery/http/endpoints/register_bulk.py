@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json
+from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, find_dropped_fields, parse_json
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
+from discovery.model.check_fields import find_catalog_warnings
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.limits import MAX_ELEMENTS
 from discovery.model.naming import always
@@ -51,13 +52,14 @@ class BulkRegisterReply(Record, frozen=True, kw_only=True):
 async def register(context: RequestContext) -> Reply:
     registrations = [
         replace(registration, datacenter=registration.datacenter or context.datacenter, token="")
-        for registration in await _decode(await context.read_body(MAX_BODY))
+        for registration in await _decode(context, await context.read_body(MAX_BODY))
     ]
     pauses = Pauses()
     for each in registrations:
         await pauses.pause_if_due()
         context.require_addressable(each.node, each.service.service if each.service else "")
         context.warn(find_service_gaps(each.service))
+        context.warn(find_catalog_warnings(each))
         warn_of_owning_agent(context, each)
     request = RegisterManyRequest(registrations=registrations, **context.request_fields())
     reply = await context.call(methods.CATALOG_REGISTER_MANY, request)
@@ -66,7 +68,7 @@ async def register(context: RequestContext) -> Reply:
     return context.json_reply(BulkRegisterReply(registered=len(registrations), changed=reply.changed))
 
 
-async def _decode(body: bytes) -> list[RegisterRequest]:
+async def _decode(context: RequestContext, body: bytes) -> list[RegisterRequest]:
     """Decode the registrations in batches. Raises `InvalidRequest` with the position of the first invalid one."""
     try:
         value = await asyncio.to_thread(parse_json, body, _MAX_VALUES)
@@ -84,6 +86,7 @@ async def _decode(body: bytes) -> list[RegisterRequest]:
             registrations.append(_registration.convert(item))
         except DecodeError as error:
             raise InvalidRequest(f"Request decode failed: [{position}]: {error}") from None
+        context.warn(find_dropped_fields(item))
         checks += len(registrations[-1].checks or ())
         if checks > _MAX_CHECKS:
             raise TooLarge(f"Request contains more than {_MAX_CHECKS} checks, send several requests")

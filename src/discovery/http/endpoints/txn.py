@@ -5,10 +5,11 @@ from typing import ClassVar, Final
 
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json, run_decoder
+from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, find_dropped_fields, parse_json, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
+from discovery.model.check_fields import find_catalog_check_warnings, find_weight_warnings
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
@@ -97,21 +98,24 @@ _operation: Final = Decoder(Operation, CATALOG_RULES)
 async def apply(context: RequestContext) -> Reply:
     options = context.api.options
     limit = max(options.limits.txn_max_req_len, options.limits.kv_max_value_size)
-    decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
+    decoded, warnings = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
     if len(decoded) > MAX_OPERATIONS and (len(decoded) > 2 * MAX_OPERATIONS or _count(decoded) > MAX_OPERATIONS):
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
     operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
+        context.warn(warnings)
         for operation in operations:
             _require_addressable(context, operation)
             if operation.service is not None and operation.service.verb in _CREATING:
                 context.warn(find_service_gaps(operation.service.service))
+                context.warn(find_weight_warnings(operation.service.service))
                 written = RegisterRequest(
                     datacenter=context.datacenter, node=operation.service.node, service=operation.service.service
                 )
                 warn_of_owning_agent(context, written)
             elif operation.check is not None and operation.check.verb in _CREATING:
                 check = operation.check.check
+                context.warn(find_catalog_check_warnings(check))
                 warn_of_owning_agent(context, RegisterRequest(datacenter=context.datacenter, node=check.node, check=check))
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))
         if find_long_lists(reply):
@@ -165,15 +169,16 @@ def _nullify_lists(result: TxnResult) -> TxnResult:
     return result
 
 
-def _decode(body: bytes) -> list[Operation]:
+def _decode(body: bytes) -> tuple[list[Operation], list[str]]:
+    """Return the operations, and warnings about the fields that they lack."""
     try:
         value = parse_json(body)
         if value is None:
-            return []
+            return [], []
         if type(value) is not list:
             kind = {dict: "object", str: "string", bool: "bool"}.get(type(value), "number")
             raise DecodeError(f"json: cannot unmarshal {kind} into Go value of type api.TxnOps")
-        return [_operation.convert(item) for item in value]
+        return [_operation.convert(item) for item in value], list(find_dropped_fields(value))
     except DecodeError as error:
         raise InvalidRequest(f"{_ERROR_PREFIX}{error}") from None
 

@@ -36,7 +36,7 @@ from discovery.tasks import Pauses, find_long_lists, runtime
 from discovery.tasks.response_memory import LimitReached, response_share
 
 from .http_request import HttpRequest
-from .json_body import DecodeError, Decoder, UnknownField, run_decoder
+from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
 
@@ -304,10 +304,19 @@ class RequestContext:
                 f"Permission denied: a request body of more than {exceeded_bytes} bytes needs a token with a write permission"
             )
 
-    async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ") -> T:
-        """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid."""
+    async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ", *, to_catalog: bool = False) -> T:
+        """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid.
+
+        With `to_catalog`, the reply gets a warning for each field that the catalog drops.
+        """
+
+        def decode_and_warn(body: bytes) -> T:
+            result = decoder.convert(value := parse_json(body))
+            self.warn(find_dropped_fields(value))
+            return result
+
         try:
-            return await run_decoder(decoder.decode, await self.read_body())
+            return await run_decoder(decode_and_warn if to_catalog else decoder.decode, await self.read_body())
         except UnknownField as error:
             hint = f" - {_ENTERPRISE}" if error.field == "Namespace" and self.path.startswith("/v1/catalog/") else ""
             raise InvalidRequest(f"{prefix}{error}{hint}") from None

@@ -75,12 +75,14 @@ class FieldRules(msgspec.Struct, frozen=True):
 
     `snake_case` are the fields whose snake_case name is accepted too, as in configuration files. `hidden` are fields that the
     endpoint treats as unknown. `ignored` are names in lower case of fields that are accepted without effect.
+    `fallbacks` has further names in lower case, and the field that gets the value of each if it has none of its own.
     """
 
     snake_case: Collection[str] = ()
     hidden: Collection[str] = ()
     ignored: Collection[str] = ()
     ignore_unknown: bool = False
+    fallbacks: Mapping[str, str] = {}
 
 
 _NO_RULES: Final = FieldRules()
@@ -110,12 +112,21 @@ PROXY_RULES: Final[Mapping[type, FieldRules]] = {
 }  # fmt: skip
 """Rules for the proxy of a service. They apply at all endpoints that register services."""
 CATALOG_RULES: Final[Mapping[type, FieldRules]] = {
-    CheckDefinition: FieldRules(ignore_unknown=True),
+    # The Go client has these names for the durations.
+    CheckDefinition: FieldRules(
+        ignore_unknown=True,
+        fallbacks={f"{name}duration": name for name in ("interval", "timeout", "deregistercriticalserviceafter")},
+    ),
     HealthCheck: FieldRules(ignored=("interval", "timeout")),
     NodeService: FieldRules(ignored=("contenthash", "datacenter")),
     **PROXY_RULES,
 }
 """Rules for writes to the catalog. The ignored fields concern only agents, from whose responses clients copy them."""
+_DROPPED_FIELDS: Final = {
+    **dict.fromkeys(("interval", "timeout"), "set it in the Definition of the check"),
+    **dict.fromkeys(("switchedby", "receivedby"), "only agents set it"),
+    "token": "send the token in the header X-Consul-Token",
+}
 
 
 class Decoder(Generic[T]):
@@ -211,6 +222,24 @@ def find_unknown_fields(value: Any, kind: Any, rules: Mapping[type, FieldRules],
             yield from find_unknown_fields(item, get_args(kind)[1], rules, f"{path}[{key}]")
 
 
+def find_dropped_fields(value: Any) -> Iterator[str]:
+    """Yield a warning for each value in a valid write to the catalog that is accepted, but not stored."""
+    for item in value if type(value) is list else ():
+        yield from find_dropped_fields(item)
+    fields = {key.lower(): (key, item) for key, item in value.items() if item and item != "0s"} if type(value) is dict else {}
+    if fields.get("verb", ("", "set"))[1] not in ("set", "cas"):
+        return
+    for name, (key, item) in fields.items():
+        if name in ("check", "checks"):
+            yield from find_dropped_fields(item)
+        elif name in _DROPPED_FIELDS:
+            yield f"{key} has no effect: {_DROPPED_FIELDS[name]}"
+        elif name == "definition":
+            known = {*find_field_types(CheckDefinition, ()), *CATALOG_RULES[CheckDefinition].fallbacks}
+            unknown = (each for each in item if item[each] and each.lower() not in known)
+            yield from (f"Definition.{each[:80]} has no effect: the catalog has no such field" for each in unknown)
+
+
 def unwrap_optional(kind: Any) -> Any:
     """Return `T` for the type `T | None`, and other types unchanged."""
     if get_origin(kind) not in (Union, UnionType):
@@ -230,13 +259,19 @@ def _record_converter(
         if type(value) is not dict:
             raise _type_error(value, name, kind.__name__)
         values: dict[str, Any] = {}
+        fallbacks: dict[str, Any] = {}
         for key, item in value.items():
             entry = fields.get(key.lower())
             if entry is not None:
                 attribute, json_name, converter = entry
                 values[attribute] = converter(item, json_name)
+            elif key.lower() in rules.fallbacks:
+                attribute, _, converter = fields[rules.fallbacks[key.lower()]]
+                fallbacks[attribute] = converter(item, key)
             elif not (rules.ignore_unknown or key.lower() in rules.ignored or is_default_scope(kind, key.lower(), item)):
                 raise UnknownField(key)
+        for attribute, item in fallbacks.items():
+            values[attribute] = values.get(attribute) or item
         return kind(**values)
 
     return convert

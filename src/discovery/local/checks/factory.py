@@ -10,13 +10,13 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.settings import TokenSlots
-from discovery.model.definitions import CheckSpec
+from discovery.model.definitions import CheckSpec, get_check_type
 from discovery.model.delegate import Delegate
 from discovery.model.duration import Duration
 from discovery.model.identifiers import fold
 from discovery.tasks import is_loaded, load_module
 
-from ..definitions import get_check_type, is_script
+from ..definitions import is_script
 from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias

@@ -8,17 +8,15 @@ run that took half of the interval or more, the next one starts one interval aft
 import asyncio
 import random
 from collections.abc import Callable
-from typing import Final
 
 import msgspec
 
+from discovery.model.definitions import MIN_INTERVAL_SECONDS
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PASSING
 from discovery.tasks import Guard, cancel_task
 
 from .result import Probe, Publish, Result, Spawn, critical_on_failure, internal_error
-
-MIN_INTERVAL_SECONDS: Final = 1.0
 
 
 class Schedule(msgspec.Struct, frozen=True):
