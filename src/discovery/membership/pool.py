@@ -606,7 +606,7 @@ class GossipPool:
 
     async def _run_stream(self, stream: OutboundStream, reopen: Callable[[Address], OutboundStream] | None) -> OutboundStream:
         """Run a stream, and once more if the cluster needs time to confirm a new address of this node. Return the last one."""
-        await run_stream(stream, self._stream_worker, self._metrics, self._allowed)
+        await run_stream(stream, self._options.bind_address, self._stream_worker, self._metrics, self._allowed)
         if stream.error is not None:
             host, port = stream.destination
             self._log.debug("outbound gossip stream failed", extra=fields(address=host, port=port, error=stream.error))

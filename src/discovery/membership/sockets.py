@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import ipaddress
 import logging
 import os
 import socket
@@ -282,7 +283,7 @@ class _OutboundConnection(asyncio.Protocol):
 
 
 async def run_stream(
-    stream: OutboundStream, worker: StreamWorker, metrics: Metrics, allowed: AllowedNetworks | None = None
+    stream: OutboundStream, bind_address: str, worker: StreamWorker, metrics: Metrics, allowed: AllowedNetworks | None = None
 ) -> None:
     """Run an outbound stream until it ends. Network errors are not raised but stored in its `error`."""
     host, port = stream.destination
@@ -293,7 +294,7 @@ async def run_stream(
     address = join_host_port(host, port)
     try:
         async with asyncio.timeout(stream.timeout):
-            await _connect(stream, host, port, worker, metrics)
+            await _connect(stream, _select_source(bind_address, host), worker, metrics)
     except TimeoutError:
         stream.fail(f"dial tcp {address}: i/o timeout")
     except OSError as error:
@@ -303,9 +304,25 @@ async def run_stream(
         metrics.memberlist_push_pull_node.observe(runtime.monotonic() - started_at)
 
 
-async def _connect(stream: OutboundStream, host: str, port: int, worker: StreamWorker, metrics: Metrics) -> None:
+def _select_source(bind_address: str, host: str) -> Address | None:
+    """Return the source of a stream to `host`, or None to let the kernel choose.
+
+    It is that of the packets. The kernel might choose another address of the machine, which is not in the peer's allowed CIDRs.
+    """
+    try:
+        own, peer = ipaddress.ip_address(bind_address), ipaddress.ip_address(host)
+    except ValueError:
+        return None
+    is_usable = not own.is_unspecified and own.version == peer.version and own.is_loopback == peer.is_loopback
+    return (bind_address, 0) if is_usable else None
+
+
+async def _connect(stream: OutboundStream, source: Address | None, worker: StreamWorker, metrics: Metrics) -> None:
     loop = asyncio.get_running_loop()
-    transport, connection = await loop.create_connection(lambda: _OutboundConnection(stream, worker), host, port)
+    host, port = stream.destination
+    transport, connection = await loop.create_connection(
+        lambda: _OutboundConnection(stream, worker), host, port, local_addr=source
+    )
     try:
         metrics.memberlist_tcp_connect.inc()
         metrics.memberlist_tcp_sent.inc(len(stream.request))
