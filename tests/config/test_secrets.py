@@ -63,7 +63,7 @@ def test_messages_about_mistakes_quote_no_secret(text: str) -> None:
     ],
 )
 def test_cloud_credentials_are_hidden_in_warnings(key: str, entry: str, shown: str) -> None:
-    found = load_fragments(BASE, f'{key} = ["{entry}", "10.0.0.1"]')
+    found = load_fragments(BASE, "server = true", f'{key} = ["{entry}", "10.0.0.1"]')
     assert getattr(found.options, key) == ("10.0.0.1",)
     (warning,) = found.warnings
     assert warning.startswith(f'{key}: "{shown}" has no effect: ')

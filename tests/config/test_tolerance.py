@@ -66,3 +66,21 @@ def test_names_of_recursors_are_resolved(monkeypatch: pytest.MonkeyPatch) -> Non
     loaded = load_fragments(BASE, 'recursors = ["dns.example", "other.example", "dns.example:54", "::1", "[::2]:55"]')
     assert loaded.options.recursors == ("10.0.0.1:53", "10.0.0.1:54", "::1", "[::2]:55")
     assert any(warning.startswith("recursors: other.example is not used") for warning in loaded.warnings)
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ('tagged_addresses { wan = "198.51.100.1" }', "Set advertise_addr_wan instead"),
+        ('tagged_addresses { lan_ipv4 = "10.9.9.9" }', "Set advertise_addr_ipv4 instead"),
+        ('tagged_addresses { wan_ipv6 = "2001:db8::1" vpn = "10.8.0.1" }', ""),
+        ('addresses { grpc = "unix:///run/grpc" }', "addresses.grpc has no effect"),
+        ('addresses { grpc = "127.0.0.1" }', ""),
+        ('server = false retry_join_wan = ["a"]', "retry_join_wan has no effect on a client"),
+        ('server = true start_join_wan = ["a"] ports { serf_wan = -1 }', "start_join_wan has no effect while ports.serf_wan"),
+        ('server = true retry_join_wan = ["a"]', ""),
+    ],
+)
+def test_address_without_effect_causes_a_warning(text: str, warning: str) -> None:
+    found = [each for each in load_fragments(BASE, text).warnings if "no effect" in each]
+    assert [warning in each for each in found] == ([True] if warning else [])

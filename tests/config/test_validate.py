@@ -348,7 +348,7 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
             ['config key "acl_enforce_version_8" is deprecated and should be removed (flags-1.hcl:1:1)'],
         ),
         (
-            'retry_join_wan = ["provider=gce", "x"]',
+            'server = true retry_join_wan = ["provider=gce", "x"]',
             [
                 'retry_join_wan: "provider=gce" has no effect: only provider=aws and provider=k8s are supported. '
                 'Join by a DNS name with the addresses of the servers instead, such as ["servers.example.internal"]'

@@ -18,6 +18,7 @@ from discovery.model.duration import decode_duration
 from discovery.model.feature import Feature
 from discovery.model.support import find_definition_gaps
 
+from .addresses import UNIX_PREFIX
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
 from .features import find_functions
@@ -49,6 +50,7 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
         yield from find(options, settings)
     yield from _check_client_interfaces(options)
     yield from _check_server_address(options)
+    yield from _check_addresses(options, settings)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options, settings)
     yield from find_security_warnings(options, settings)
@@ -151,6 +153,23 @@ def _check_server_address(options: Options) -> Iterator[str]:
                 f"{options.bind_addr}: requests from {callers} fail unless that port is forwarded. "
                 'Set bind_addr = "0.0.0.0" together with advertise_addr'
             )
+
+
+def _check_addresses(options: Options, settings: Settings) -> Iterator[str]:
+    tagged = settings["tagged_addresses"].value if "tagged_addresses" in settings else None
+    for tag, address in tagged.items() if isinstance(tagged, dict) else ():
+        if options.tagged_addresses[tag] != address:
+            key = f"advertise_addr_{tag}".replace("_lan", "")
+            yield f"tagged_addresses.{tag} has no effect: the agent advertises {options.tagged_addresses[tag]}. Set {key} instead"
+    for name in ("https", "grpc", "grpc_tls"):
+        # Many configurations have an IP address for each interface, whether it is used or not.
+        if getattr(options.ports, name) <= 0 and any(each.startswith(UNIX_PREFIX) for each in getattr(options.addresses, name)):
+            yield f"addresses.{name} has no effect while ports.{name} is disabled. Set any port to open the socket"
+    for key in ("retry_join_wan", "start_join_wan"):
+        if getattr(options, key) and not options.server:
+            yield f"{key} has no effect on a client agent: only servers join the WAN pool"
+        elif getattr(options, key) and options.ports.serf_wan <= 0:
+            yield f"{key} has no effect while ports.serf_wan is disabled"
 
 
 def _check_server_names(options: Options, settings: Settings) -> Iterator[str]:
