@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.config.audit import read_audit_sinks
 from discovery.config.load import LoadedConfig, Sources, find_changed_keys, find_keys_requiring_restart, load
 from discovery.config.options import Options
@@ -74,6 +76,10 @@ from .slow_requests import SlowRequestLog
 _log = logging.getLogger(__name__)
 
 _LEAVE_TIMEOUT_SECONDS: Final = 15.0
+_KEYS_OF_THE_START: Final = (
+    "node_name", "datacenter", "advertise_addr", "tagged_addresses", "locality", "translate_wan_addrs", "disable_coordinates",
+)  # fmt: skip
+"""Keys whose values a reload keeps. Some parts read them again, and would then disagree with gossip and the others."""
 _MIN_COORDINATE_SECONDS: Final = 15.0
 _COORDINATES_PER_SECOND: Final = 64.0
 """Updates of coordinates that all agents send together, at most."""
@@ -326,7 +332,7 @@ class Agent:
         """Lock the data directory and read the node ID from it. Return None in development mode, which has none."""
         options = self.options
         if options.dev_mode:
-            self.node_id = create_volatile_node_id(options.node_id)
+            self.node_id = create_volatile_node_id(options.node_id, derive_from_host=not options.disable_host_node_id)
             return None
         check_data_dir(self._schema.features, self._loaded)
         directory = DataDirectory(Path(options.data_dir))
@@ -675,8 +681,10 @@ class Agent:
 
     def _apply(self, options: Options, contexts: Contexts) -> None:
         """Apply changed options. Raises `DiscoveryError` for an invalid definition, and then changes nothing."""
+        unapplied = find_keys_requiring_restart(self._loaded.options, options)
+        options = replace(options, **{key: getattr(self.options, key) for key in _KEYS_OF_THE_START})
         self._reload_definitions(options, contexts)
-        for key in find_keys_requiring_restart(self.options, options):
+        for key in unapplied:
             if key == "encrypt" and self.gossip.uses_keyring_files():
                 self.gossip.check_configured_key(options.encrypt)
             else:

@@ -122,7 +122,7 @@ class DataDirectory:
             stored = self._read_node_id(configured) if file.exists() else None
         if stored is not None and not _is_cut_off(stored):
             return stored
-        node_id = configured or (_host_id() if derive_from_host else "") or runtime.create_uuid()
+        node_id = create_volatile_node_id(configured, derive_from_host=derive_from_host)
         if is_server and (owner := self._read_log_owner()):
             self._require_owner(owner, configured)
             # An operator deletes the file in a copy of a directory, and two servers must never have the same ID.
@@ -188,11 +188,11 @@ def _is_cut_off(text: str) -> bool:
     return bool(rest and _UUID.fullmatch(text + rest))
 
 
-def create_volatile_node_id(configured: str) -> str:
-    """Return the ID of an agent without data directory: `configured`, or a random one. Raises `IdentityError`."""
+def create_volatile_node_id(configured: str, *, derive_from_host: bool = False) -> str:
+    """Return the ID of an agent without data directory: `configured`, or a new one. Raises `IdentityError`."""
     if configured:
         _require_uuid(configured.lower(), "specified NodeID is invalid")
-    return configured.lower() or runtime.create_uuid()
+    return configured.lower() or (_host_id() if derive_from_host else "") or runtime.create_uuid()
 
 
 def _host_id() -> str:

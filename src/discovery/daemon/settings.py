@@ -14,7 +14,7 @@ from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Options
 from discovery.dns.options import DnsOptions
-from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
+from discovery.gossip.timing import LAN, WAN, Timing
 from discovery.http.options import HttpOptions
 from discovery.http.router import CORE_ROUTES
 from discovery.local.checks.tls import TlsContexts as CheckContexts
@@ -112,12 +112,12 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
 
 
 def lan_timing(options: Options) -> Timing:
-    timing = LOCAL if options.dev_mode else replace(LAN, **msgspec.structs.asdict(options.gossip_lan))
+    timing = replace(LAN, **msgspec.structs.asdict(options.gossip_lan))
     return replace(timing, dead_node_reclaim_time=options.derived.name_reclaim_time or timing.dead_node_reclaim_time)
 
 
 def wan_timing(options: Options) -> Timing:
-    return LOCAL if options.dev_mode else replace(WAN, **msgspec.structs.asdict(options.gossip_wan))
+    return replace(LAN if options.dev_mode else WAN, **msgspec.structs.asdict(options.gossip_wan))
 
 
 # --- Access control lists --------------------------------------------------------------------------------------------

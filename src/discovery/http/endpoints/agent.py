@@ -88,7 +88,7 @@ class AgentSelf(msgspec.Struct, frozen=True, kw_only=True):
 
     config: dict[str, object] = msgspec.field(name="Config")
     debug_config: dict[str, object] = msgspec.field(name="DebugConfig")
-    coord: Coordinate = msgspec.field(name="Coord")
+    coord: Coordinate | None = msgspec.field(name="Coord")
     member: MemberInfo = msgspec.field(name="Member")
     stats: dict[str, dict[str, str]] = msgspec.field(name="Stats")
     meta: dict[str, str] = msgspec.field(name="Meta")
@@ -106,7 +106,7 @@ async def read_self(context: RequestContext) -> Reply:
     reply = AgentSelf(
         config=dict(agent.self_config()),
         debug_config=debug_config,
-        coord=agent.coordinate(),
+        coord=agent.coordinate() if context.api.options.coordinates else None,
         member=agent.local_member(),
         stats={name: dict(section) for name, section in agent.stats().items()},
         meta=dict(agent.node_meta()),
