@@ -23,7 +23,7 @@ Addresses and ports:
   advertise_addr_wan: Address at which other datacenters reach this agent. Defaults to `advertise_addr`.
   advertise_addr_wan_ipv4: Tagged address `wan_ipv4` of the node.
   advertise_addr_wan_ipv6: Tagged address `wan_ipv6` of the node.
-  tagged_addresses: Additional addresses of the node in the catalog, by name.
+  tagged_addresses: Additional addresses of the node in the catalog, by name. The keys `advertise_addr*` take precedence.
   translate_wan_addrs: Whether HTTP and DNS return [WAN addresses](datacenters.md#addresses-of-another-datacenter) for other datacenters.
   serf_lan: Listen address of gossip within the datacenter. Defaults to `bind_addr`.
   serf_wan: Listen address of gossip between datacenters. Defaults to `bind_addr`.

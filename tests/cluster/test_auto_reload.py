@@ -37,6 +37,7 @@ def test_sublevels_apply_at_start_and_after_reload(agent: Agent, folder: Path) -
     until(lambda: "[INFO]  agent: configuration reloaded" in agent.log(), "the new level")
 
 
+@pytest.mark.effect_of("auto_reload_config")
 def test_added_invalid_replaced_and_removed_file_is_noticed(agent: Agent, folder: Path, tmp_path: Path) -> None:
     file = folder / "service.hcl"
     file.write_text('service { name = "web" }')

@@ -85,6 +85,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, A
         yield agents
 
 
+@pytest.mark.effect_of("primary_datacenter")
 def test_no_handshake_between_datacenters_fails_during_a_rotation(servers: tuple[Agent, Agent]) -> None:
     primary, secondary = servers
     wait_for_same_root(*servers)
@@ -137,6 +138,7 @@ def test_default_intention_policy_overrides_that_of_the_acls(servers: tuple[Agen
     assert decide_by_default(servers[0]) == {True}
 
 
+@pytest.mark.effect_of("default_intention_policy")
 def test_default_intention_policy_denies_without_acls(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "alone", "-dev", '-hcl=default_intention_policy = "deny"').start()
     try:

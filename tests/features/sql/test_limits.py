@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -104,10 +105,13 @@ def can_query(agent: SqlAgent) -> bool:
         return False
 
 
+@pytest.mark.effect_of("ports.sql", "addresses.sql")
 def test_exposed_port_asks_for_no_password_without_tls(limited: SqlAgent) -> None:
     with RawClient(limited) as client:
         messages = client.exchange(STARTUP)
     assert (list(messages), find_state(messages)) == ([b"E"], "28000")
+    # The wildcard also covers an address that is not `client_addr`.
+    socket.create_connection(("127.9.8.7", limited.port), timeout=30).close()
 
 
 def test_http_protections_see_the_address_of_the_client(limited: SqlAgent) -> None:
