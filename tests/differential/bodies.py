@@ -15,6 +15,8 @@ import msgspec
 
 from discovery.model.duration import Duration, Nanoseconds
 
+_PATCH: Final = {"ResourceFilter": {"ResourceType": "cluster", "TrafficDirection": "outbound"}, "Op": "remove", "Path": "/name"}
+
 
 class Choice(NamedTuple):
     """Values of a field. The `rare` ones are unusual or invalid."""
@@ -87,8 +89,8 @@ VALUES: Final[dict[str, Choice]] = {
     "ExposePath.Protocol": words("http http2 | tcp"),
     "AccessLogs.Type": words("stdout stderr | file x"),
     "JSONFormat": Choice(('{"a": "b"}',), ("{",)),
-    "EnvoyExtension.Name": words("builtin/aws/lambda"),
-    "Arguments": Choice(({"ARN": "arn:aws:lambda:us-east-1:111111111111:function:a"},)),
+    "EnvoyExtension.Name": words("builtin/property-override"),
+    "Arguments": Choice(({"ProxyType": "connect-proxy", "Patches": [_PATCH]},)),
     **_for_each("ConsulVersion EnvoyVersion", Choice((">= 1.0.0",), ("x",))),
     # --- Keys, sessions and queries ---
     "Key": KEYS,
