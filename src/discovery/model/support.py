@@ -106,6 +106,7 @@ _USE_LIMITS: Final = "Use limits.request_limits in the configuration of the serv
 _NO_PEERS: Final = "cluster peering is not available"
 _NO_GROUPS: Final = "sameness groups are not available"
 _NO_LOCALITY: Final = "instances are not preferred by their locality"
+_ONE_NAMESPACE: Final = "only the default namespace and partition exist, and the service is looked up there"
 _IN_ORDER: Final = "failover always uses its targets in their order"
 
 
@@ -113,8 +114,16 @@ def _is_protective(extension: Any) -> bool:
     return not isinstance(extension, Mapping) or extension.get("Required") or extension.get("Name") not in _OPTIONAL_EXTENSIONS
 
 
+def _has_values(value: Any) -> bool:
+    return any(map(_has_values, value.values())) if isinstance(value, Mapping) else bool(value)
+
+
 def _having(field: str) -> Callable[[Any], object]:
     return lambda value: isinstance(value, Mapping) and value.get(field)
+
+
+def _build_scope_gap(owners: tuple[str, ...], path: str) -> Gap:
+    return Gap(owners, path, _ONE_NAMESPACE, applies=lambda name: name not in ("", "default"), condition="other than `default`")
 
 
 def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
@@ -148,6 +157,13 @@ def _list_route_gaps(path: str) -> Iterator[Gap]:
     yield Gap(owners, f"{path}.ExtProc", _REMOVE, effect)
 
 
+PROXY_WITHOUT_KIND: Final = Gap(
+    (SERVICE,),
+    "Proxy",
+    "the service has no Kind; for its sidecar, use Connect.SidecarService.Proxy",
+    applies=_has_values,
+    condition="without a `Kind`",
+)
 GAPS: Final = (
     # Registrations
     *_list_proxy_gaps(REGISTRATIONS, "Proxy."),
@@ -159,6 +175,23 @@ GAPS: Final = (
     Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPeer", f"{_NO_PEERS}, and the port of the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPort", "the mesh has no named ports, and the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.LocalServicePorts", "a sidecar forwards only to LocalServicePort"),
+    *(_build_scope_gap(REGISTRATIONS, f"Proxy.Upstreams.Destination{scope}") for scope in ("Namespace", "Partition")),
+    Gap(
+        REGISTRATIONS,
+        "Proxy.Upstreams.DestinationName",
+        "set the defaults of all upstreams in UpstreamConfig.Defaults of service-defaults",
+        applies=lambda name: name == "*",
+        condition="`*`",
+    ),
+    Gap((GATEWAY,), "Proxy.Expose", "only sidecars expose paths", applies=_has_values),
+    Gap(
+        (GATEWAY,),
+        "Proxy.Mode",
+        "only sidecars can be transparent",
+        applies=lambda mode: mode == "transparent",
+        condition="`transparent`",
+    ),
+    PROXY_WITHOUT_KIND,
     # Defaults
     *_list_proxy_gaps(_DEFAULTS, ""),
     *_list_config_gaps(("proxy-defaults",), "Config", (*_SIDECAR_KEYS, *_GATEWAY_KEYS), "proxy"),
@@ -170,7 +203,10 @@ GAPS: Final = (
         for part in ("Defaults", "Overrides")
         for field in ("EnvoyListenerJSON", "EnvoyClusterJSON")
     ),
-    Gap(("service-defaults",), "UpstreamConfig.Overrides.Peer", _NO_PEERS),
+    *(Gap(("service-defaults",), f"UpstreamConfig.{part}.Peer", _NO_PEERS) for part in ("Defaults", "Overrides")),
+    # Routers and splitters
+    _build_scope_gap(("service-router",), "Routes.Destination.Namespace"),
+    _build_scope_gap(("service-splitter",), "Splits.Namespace"),
     # Resolvers
     Gap(("service-resolver",), "Failover.*.Policy", _IN_ORDER),
     *(Gap(("service-resolver",), f"{path}.Peer", _NO_PEERS) for path in ("Redirect", "Failover.*.Targets")),
@@ -181,6 +217,9 @@ GAPS: Final = (
     Gap(("service-intentions",), "Sources.Peer", _NO_PEERS),
     Gap(("service-intentions",), "Sources.SamenessGroup", _NO_GROUPS),
     # Gateways and their routes
+    _build_scope_gap(("ingress-gateway",), "Listeners.Services.Namespace"),
+    _build_scope_gap(("terminating-gateway",), "Services.Namespace"),
+    Gap(("api-gateway",), "Listeners.TLS.Certificates.SectionName", "a certificate has no sections"),
     Gap(("ingress-gateway", "api-gateway"), "TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
     Gap(("ingress-gateway", "api-gateway"), "Listeners.TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
     Gap(("ingress-gateway",), "Listeners.Services.TLS.SDS", _USE_CERTIFICATE, Effect.CLOSES_PORT),
@@ -193,6 +232,7 @@ GAPS: Final = (
     Gap(("tcp-route",), "Services.TLS.SDS", _USE_CERTIFICATE, Effect.REFUSES_REQUESTS),
     # The whole cluster
     Gap(("mesh",), "Peering", _NO_PEERS),
+    Gap(("mesh",), "ValidateClusters", "Envoy does not check that the clusters of its routes exist"),
     Gap(("exported-services",), "Services", "there are no peers or partitions to export to"),
     Gap(("sameness-group",), "Members", _NO_GROUPS),
     Gap(("jwt-provider",), "JSONWebKeySet", "proxies do not verify JSON Web Tokens"),

@@ -6,7 +6,7 @@ import msgspec
 
 from discovery.model.records import Proxy
 from discovery.model.service_rules import GATEWAYS
-from discovery.model.support import RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
+from discovery.model.support import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 from discovery.state.config_entries import SERVICE_DEFAULTS
 
 from .inputs import SIDECAR
@@ -39,4 +39,4 @@ def find_ignored_settings(proxy: Proxy) -> list[str]:
 
 def _find_gaps(proxy: Proxy) -> Iterator[Finding]:
     # The central configuration gives each proxy the keys for all kinds of proxies.
-    return find_gaps(SERVICE, {"Proxy": msgspec.to_builtins(proxy)})
+    return (each for each in find_gaps(SERVICE, {"Proxy": msgspec.to_builtins(proxy)}) if each.gap is not PROXY_WITHOUT_KIND)
