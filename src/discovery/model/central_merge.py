@@ -27,6 +27,8 @@ _UPSTREAM_CONFIG_FIELDS: Final = (
     "Protocol", "ConnectTimeoutMs", "Limits", "PassiveHealthCheck", "BalanceOutboundConnections", "EnvoyListenerJSON",
     "EnvoyClusterJSON",
 )  # fmt: skip
+_PERCENTAGES: Final = ("EnforcingConsecutive5xx", "EnforcingConsecutiveGatewayFailure", "MaxEjectionPercent")
+"""Fields in which 0 is a value, and does not stand for the default."""
 _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
 
 
@@ -46,7 +48,7 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     """Return the effective settings of a proxy. An entry that does not exist is empty in `entries`."""
     common, own = entries[_PROXY_DEFAULTS], entries[_SERVICE_DEFAULTS, _get_name(service)]
     registered = msgspec.to_builtins(service.proxy)
-    merged = _overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
+    merged = overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
     merged["EnvoyExtensions"] = [
         each for layer in (common, own, registered) for each in layer.get("EnvoyExtensions") or ()
     ] or None
@@ -57,7 +59,7 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     for each in list_overrides(service, entries):
         if each["Name"] in names:
             key = (each["Name"], each.get("Peer", ""))
-            overrides[key] = _overlay(overrides.get(key, {}), each)
+            overrides[key] = overlay(overrides.get(key, {}), each)
     upstreams = [_merge_upstream(each, service, proxy.mesh_gateway, entries, overrides) for each in service.proxy.upstreams or ()]
     return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
 
@@ -73,14 +75,15 @@ def _merge_upstream(
         return upstream
     own = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
     destination = (upstream.destination_name, upstream.destination_peer)
-    central = _overlay(
+    central = overlay(
         {"Protocol": (entries[_PROXY_DEFAULTS].get("Config") or {}).get("protocol")},
         {"Protocol": entries[_SERVICE_DEFAULTS, upstream.destination_name].get("Protocol")},
         own.get("Defaults") or {},
+        {"MeshGateway": {"Mode": service.proxy.mesh_gateway.mode}},
         overrides.get(destination, {}),
     )
     config = _merge_configs(_to_config(_select(central, _UPSTREAM_CONFIG_FIELDS)), upstream.config or {})
-    mode = upstream.mesh_gateway.mode or service.proxy.mesh_gateway.mode or central.get("MeshGateway", {}).get("Mode")
+    mode = upstream.mesh_gateway.mode or central["MeshGateway"].get("Mode")
     return msgspec.structs.replace(upstream, config=config or upstream.config, mesh_gateway=MeshGateway(mode or gateway.mode))
 
 
@@ -96,14 +99,14 @@ def _select(entry: Entry, names: tuple[str, ...]) -> Entry:
     return {name: entry[name] for name in names if entry.get(name)}
 
 
-def _overlay(*layers: Entry) -> dict[str, Any]:
+def overlay(*layers: Entry) -> dict[str, Any]:
     """Combine objects field by field. The last value that is not empty applies."""
     result: dict[str, Any] = {}
     for layer in layers:
         for name, value in layer.items():
             if isinstance(value, dict) and isinstance(result.get(name), dict):
-                result[name] = _overlay(result[name], value)
-            elif value or (value is not None and name not in result):
+                result[name] = overlay(result[name], value)
+            elif value or (value is not None and (name not in result or name in _PERCENTAGES)):
                 result[name] = value
     return result
 

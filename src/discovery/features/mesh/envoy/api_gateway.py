@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, has_valid_host, list_route_services
+from discovery.model.central_merge import overlay
 from discovery.model.config_entries import RouteHTTP, ServiceRoute
 from discovery.model.discovery_chain import Chain, ChainRoute
 from discovery.model.duration import decode_duration
@@ -89,8 +90,7 @@ def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chai
         if name not in pending:
             continue
         pending.remove(name)
-        limits = (inputs.entry.get("Defaults") or {}) | (service.get("Limits") or {})
-        config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
+        config = {"limits": overlay(inputs.entry.get("Defaults") or {}, service.get("Limits") or {})}
         try:
             # The owner of the service writes its chain, so a large one must close only that service.
             if excess := find_excess({_SPLIT_BYTES: uses[name] * _measure_action(inputs.destinations[name].chain)}):

@@ -26,6 +26,7 @@ from .values import (
     pack,
 )
 
+HASHING_POLICIES: Final = ("ring_hash", "maglev")
 _HTTP_OPTIONS: Final = "extensions.upstreams.http.v3.HttpProtocolOptions"
 _OVERPROVISIONING_PERCENT: Final = 1_000_000
 """So high that Envoy uses a failover target only if no instance of the earlier targets is healthy."""
@@ -116,13 +117,16 @@ def build_cluster(
 
     Gateways may have host names as their addresses, and with `resolves` all endpoints.
     """
+    limits = get_setting(config, "limits")
     cluster = omit_unset(
         name=name,
         connect_timeout=format_duration(timeout or 5 * 10**9),
         # By default, Envoy uses unhealthy instances too if they are the majority.
         common_lb_config={"healthy_panic_threshold": {"value": 0}},
-        circuit_breakers=_build_circuit_breakers(get_setting(config, "limits")),
-        outlier_detection=_build_outlier_detection(get_setting(config, "passive_health_check")),
+        circuit_breakers=build_circuit_breakers(limits),
+        outlier_detection=_build_outlier_detection(
+            get_setting(config, "passive_health_check") or get_setting(limits, "passive_health_check")
+        ),
         transport_socket=tls,
         **_build_load_balancer(balancer or {}),
         **_build_protocol_options(protocol),
@@ -149,7 +153,7 @@ def _build_protocol_options(protocol: str) -> Json:
     return {"typed_extension_protocol_options": {f"envoy.{_HTTP_OPTIONS}": options}}
 
 
-def _build_circuit_breakers(limits: object) -> Json:
+def build_circuit_breakers(limits: object) -> Json:
     thresholds = omit_unset(
         max_connections=get_number(limits, "max_connections") or None,
         max_pending_requests=get_number(limits, "max_pending_requests") or None,

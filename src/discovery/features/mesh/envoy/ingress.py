@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from discovery.model.central_merge import overlay
 from discovery.model.config_entries import WILDCARD
 from discovery.model.proxy_values import HOST_NAME
 
@@ -53,8 +54,7 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
     routes: dict[str, list[Json]] = {}
     for service in services:
         name, destination = service["Name"], inputs.destinations[service["Name"]]
-        limits = (inputs.entry.get("Defaults") or {}) | {name: value for name, value in service.items() if value}
-        config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
+        config = {"limits": overlay(inputs.entry.get("Defaults") or {}, service)}
         try:
             resources.add(build_clusters(inputs.common, destination, config))
             routes[name] = build_routes(destination.chain)

@@ -123,6 +123,8 @@ class MeshGatewayInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     common: Inputs
     endpoints: dict[str, list[Endpoint] | None]
+    resolvers: dict[str, Json]
+    """Entries of the services in this datacenter, also by server name."""
 
 
 class IngressInputs(msgspec.Struct, frozen=True, kw_only=True):

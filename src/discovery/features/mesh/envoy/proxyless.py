@@ -13,13 +13,12 @@ from msgspec.structs import replace
 
 from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
 
-from .clusters import build_endpoint, get_cluster_name, list_targets, select_endpoints
+from .clusters import HASHING_POLICIES, build_endpoint, get_cluster_name, list_targets, select_endpoints
 from .inputs import Destination, Endpoint, Resources
 from .listeners import build_http_manager
 from .routes import ALL_PATHS, build_route_table, build_routes
 from .values import FROM_AGENT, Json, format_duration
 
-_HASHING_POLICIES: Final = ("ring_hash", "maglev")
 _RETRIED_STATUSES: Final = {"cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable"}
 
 
@@ -43,7 +42,7 @@ def build_resources(name: str, destination: Destination, timeout_margin: float) 
     for node in chain.nodes.values():
         if node.resolver is None:
             continue
-        cluster, is_hashed = get_cluster_name(chain, node), (node.load_balancer or {}).get("Policy") in _HASHING_POLICIES
+        cluster, is_hashed = get_cluster_name(chain, node), (node.load_balancer or {}).get("Policy") in HASHING_POLICIES
         resources.clusters[cluster] = build_cluster(cluster, is_hashed=is_hashed)
         targets = {target.id: destination.endpoints[target.id] for target in list_targets(chain, node)}
         # As in prepared queries, a target with a healthy instance precedes one that has only those of the panic threshold.

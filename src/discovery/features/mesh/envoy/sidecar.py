@@ -4,7 +4,7 @@ from typing import Final
 
 from discovery.model.records import ExposePath, Upstream
 
-from .clusters import build_clusters, build_static_cluster
+from .clusters import build_circuit_breakers, build_clusters, build_static_cluster
 from .inputs import Destination, Inbound, Inputs, Resources, SidecarInputs
 from .listeners import build_chain, build_http_manager, build_listener, build_network_filter, build_normalization, build_tcp_proxy
 from .rbac import DENY_ALL, build_rules, match_services, match_tcp_callers
@@ -28,6 +28,7 @@ from .values import (
 
 PUBLIC_LISTENER: Final = "public_listener"
 _LOCAL_APP: Final = "local_app"
+_DEFAULT_MAX_CONNECTIONS: Final = 1024
 
 
 def build_sidecar(inputs: SidecarInputs) -> Resources:
@@ -44,10 +45,8 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
             resources.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
     if inputs.transparent is not None:
         resources.add(build_outbound(common, inputs.transparent))
-    for path in common.proxy.expose.paths or ():
-        resources.add(_build_exposed_path(common, path))
-    for path in inputs.checks.paths:
-        resources.add(_build_exposed_path(common, path, _match_agent(common, inputs.checks.agent_address)))
+    for path in (*(common.proxy.expose.paths or ()), *inputs.checks.paths):
+        resources.add(_build_exposed_path(common, path, inputs.checks.agent_address))
     return resources
 
 
@@ -82,6 +81,12 @@ def build_inbound(
     return chain, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac}])
 
 
+def build_service_limits(config: Json | None) -> Json:
+    """Return the limits for the connections to a service. Envoy's default must not be lower than that of the listener."""
+    limit = get_number(config, "max_inbound_connections") or 0
+    return {"max_connections": limit} if limit > _DEFAULT_MAX_CONNECTIONS else {}
+
+
 def _build_public_listener(inputs: SidecarInputs) -> Resources:
     common, config = inputs.common, inputs.common.proxy.config
     protocol = get_protocol(config)
@@ -93,9 +98,9 @@ def _build_public_listener(inputs: SidecarInputs) -> Resources:
         traffic_direction="INBOUND",
         connection_balance_config=_build_balancing(config, "balance_inbound_connections"),
     )
-    return Resources(
-        clusters={_LOCAL_APP: _build_local_cluster(common, protocol)}, listeners=listener, routes={PUBLIC_LISTENER: routes}
-    )
+    cluster = _build_local_cluster(common, _LOCAL_APP, common.proxy.local_service_port, protocol)
+    cluster["circuit_breakers"] = build_circuit_breakers(build_service_limits(config))
+    return Resources(clusters={_LOCAL_APP: cluster}, listeners=listener, routes={PUBLIC_LISTENER: routes})
 
 
 def _get_bind_address(inputs: Inputs) -> str:
@@ -106,12 +111,12 @@ def _build_balancing(config: Json | None, setting: str) -> Json | None:
     return {"exact_balance": {}} if get_setting(config, setting) == "exact_balance" else None
 
 
-def _build_local_cluster(inputs: Inputs, protocol: str) -> Json:
+def _build_local_cluster(inputs: Inputs, name: str, port: int, protocol: str) -> Json:
     proxy = inputs.proxy
-    address = build_address(proxy.local_service_address or LOOPBACK, proxy.local_service_port)
+    address = build_address(proxy.local_service_address or LOOPBACK, port)
     if proxy.local_service_socket_path:
         address = {"pipe": {"path": proxy.local_service_socket_path}}
-    return build_static_cluster(_LOCAL_APP, address, protocol, get_number(proxy.config, "local_connect_timeout_ms"))
+    return build_static_cluster(name, address, protocol, get_number(proxy.config, "local_connect_timeout_ms"))
 
 
 def _build_inbound_tcp(rules: Json, config: Json | None, name: str, cluster: str) -> list[Json]:
@@ -144,14 +149,14 @@ def _match_agent(inputs: Inputs, agent_address: str) -> Json:
     return {"source_prefix_ranges": [{"address_prefix": address, "prefix_len": length} for address, length in lengths.items()]}
 
 
-def _build_exposed_path(inputs: Inputs, path: ExposePath, sources: Json | None = None) -> Resources:
-    """Return a listener without TLS for one path of the service. It closes the connections that do not match `sources`."""
+def _build_exposed_path(inputs: Inputs, path: ExposePath, agent_address: str) -> Resources:
+    """Return a listener without TLS for one path of the service. That of a check is only for the agent."""
     name = f"exposed_path_{path.listener_port}"
-    local = build_address(inputs.proxy.local_service_address or LOOPBACK, path.local_path_port)
     address = build_address(_get_bind_address(inputs), path.listener_port)
+    sources = _match_agent(inputs, agent_address or LOOPBACK) if path.parsed_from_check else None
     chain = build_chain([build_http_manager(name, name)]) | omit_unset(filter_chain_match=sources)
     return Resources(
-        clusters={name: build_static_cluster(name, local, path.protocol)},
+        clusters={name: _build_local_cluster(inputs, name, path.local_path_port, path.protocol.lower())},
         listeners=build_listener(name, address, [chain], traffic_direction="INBOUND"),
         routes={name: build_route_table(name, [{"match": {"path": path.path}, "route": {"cluster": name}}])},
     )

@@ -4,16 +4,15 @@ Callers name the service in their TLS handshake (SNI). For each name, the listen
 intentions of that service. No chain accepts other names.
 """
 
-from discovery.model.duration import Duration
 from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_cluster
 from .inputs import Endpoint, Inputs, LinkedService, Resources, TerminatingInputs
 from .listeners import TLS_INSPECTOR, build_listener, list_gateway_addresses
 from .routes import build_hash_policy
-from .sidecar import PUBLIC_LISTENER, build_inbound
+from .sidecar import PUBLIC_LISTENER, build_inbound, build_service_limits
 from .tls import build_external_tls, build_leaf_secret, build_secrets
-from .values import Json, format_duration, get_number, get_number_or_warn, get_protocol, is_ip_address
+from .values import Json, format_duration, get_duration, get_number, get_number_or_warn, get_protocol, is_ip_address
 
 
 def build_terminating(inputs: TerminatingInputs) -> Resources:
@@ -42,7 +41,7 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
     """Add the resources of one server name, and return its filter chain. Raises `ValueError`."""
     config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
     table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
-    timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or _get_duration(resolver, "ConnectTimeout")
+    timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or get_duration(resolver, "ConnectTimeout")
     timeout = timeout or get_number_or_warn(common.proxy.config, "connect_timeout_ms", resources.problems) * 10**6
     chain, routes = build_inbound(
         common,
@@ -52,19 +51,20 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
         secret=secret,
         server_name=name,
         auto_host_rewrite=not service.link.get("DisableAutoHostRewrite"),
-        timeout=format_duration(_get_duration(resolver, "RequestTimeout") or None),
+        timeout=format_duration(get_duration(resolver, "RequestTimeout") or None),
         hash_policy=build_hash_policy(balancer),
     )
     endpoints = service.endpoints[name]
     tls = _build_tls(resources, service, endpoints)
-    resources.add(build_cluster(name, endpoints, timeout=timeout, tls=tls, protocol=protocol, balancer=balancer, resolves=True))
+    limits = {"limits": build_service_limits(config)}
+    resources.add(
+        build_cluster(
+            name, endpoints, timeout=timeout, tls=tls, protocol=protocol, balancer=balancer, config=limits, resolves=True
+        )
+    )
     resources.routes[table] = routes
     resources.secrets |= build_leaf_secret(secret, service.leaf)
     return chain
-
-
-def _get_duration(entry: Json, field: str) -> int:
-    return Duration.parse(str(entry.get(field) or "0"))
 
 
 def _build_tls(resources: Resources, service: LinkedService, endpoints: list[Endpoint]) -> Json | None:

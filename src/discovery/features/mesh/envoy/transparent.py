@@ -18,13 +18,24 @@ from .inputs import Destination, Inputs, Resources, TransparentUpstream
 from .listeners import TLS_INSPECTOR, build_chain, build_http_manager, build_listener, build_tcp_proxy
 from .routes import ALL_PATHS, build_routes, build_upstream_filter
 from .tls import build_outbound_tls
-from .values import HTTP_PROTOCOLS, LOOPBACK, Json, build_address, build_extension, get_setting, is_ip_address, pack
+from .values import (
+    HTTP_PROTOCOLS,
+    LOOPBACK,
+    Json,
+    build_address,
+    build_extension,
+    format_duration,
+    get_setting,
+    is_ip_address,
+    pack,
+)
 
 DEFAULT_OUTBOUND_PORT: Final = 15001
 _PASSTHROUGH: Final = "original-destination"
 _CLOSED: Final = "closed"
 _CLOSED_PREFIXES: Final = ("240.", "127.")
 """A virtual IP exists nowhere outside the mesh, and a connection to the listener itself would return to it without end."""
+_CONNECT_NANOSECONDS: Final = 5 * 10**9
 _MAX_ADDRESSES: Final = 1000
 """Number of addresses of a destination. Each has a cluster, and a proxy with too many would get no further updates."""
 
@@ -90,10 +101,17 @@ class _Builder:
         instances = [each for each in upstream.instances if not each.is_gateway]
         for endpoint in instances:
             self._claim(endpoint.virtual_address, 0, service, name)
-        if hosts := [each.host for each in instances if each.is_dialed_directly]:
+        # An instance has the central settings only if its agent merges them, so those in the chain count too.
+        own = next((each for each in chain.targets.values() if each.service == service), None)
+        is_direct = bool(own and own.transparent_proxy and own.transparent_proxy.dialed_directly)
+        if hosts := [each.host for each in instances if is_direct or each.is_dialed_directly]:
             sni = service_host(common.roots.trust_domain, common.datacenter, service)
-            target = replace(next(iter(chain.targets.values())), service=service, datacenter=common.datacenter, sni=sni)
-            self._add_passthrough(f"direct:{service}", transport_socket=build_outbound_tls(common, target))
+            target = replace(own or next(iter(chain.targets.values())), service=service, datacenter=common.datacenter, sni=sni)
+            self._add_passthrough(
+                f"direct:{service}",
+                transport_socket=build_outbound_tls(common, target),
+                connect_timeout=format_duration(target.connect_timeout or _CONNECT_NANOSECONDS),
+            )
             for host in hosts:
                 self._claim(host, 0, service, f"direct:{service}")
 
@@ -125,7 +143,7 @@ class _Builder:
         if is_ip_address(address) and not address.startswith(_CLOSED_PREFIXES):
             self._by_address.setdefault((str(ip_address(address)), port), {})[service] = name
 
-    def _add_passthrough(self, name: str, **fields: Json) -> None:
+    def _add_passthrough(self, name: str, **fields: object) -> None:
         cluster = {"name": name, "type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "connect_timeout": "5s"}
         self.resources.clusters[name] = cluster | fields
         self._chains[name] = [build_tcp_proxy(f"upstream.{name.partition(':')[0]}", name)]

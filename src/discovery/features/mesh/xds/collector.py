@@ -431,6 +431,7 @@ class Collector:
             return None
         names = names | {name for entry in terminating.values() for name in list_linked_services(entry)} - {WILDCARD}
         domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
+        by_host: dict[str, Json] = {}
         subsets = [(label, name, subset) for name in names for label, subset in _list_subsets(resolvers.get(fold(name), {}))]
         for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
             await self._pauses.pause_if_due()
@@ -439,13 +440,15 @@ class Collector:
             # While a changed filter is read, Envoy continues with the instances that it has.
             if value or (value is None and label and service_host(domain, common.datacenter, name) in endpoints):
                 found = self._collect_endpoints(name, common.datacenter, subset, has_choice=False)
-                endpoints.setdefault(service_host(domain, common.datacenter, name, label), found)
+                host = service_host(domain, common.datacenter, name, label)
+                endpoints.setdefault(host, found)
+                by_host.setdefault(host, resolvers.get(fold(name), {}))
         for datacenter in datacenters:
             if datacenter != common.datacenter:
                 # While they are unknown, Envoy continues with the gateways that it has.
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
-        return partial(build_mesh_gateway, MeshGatewayInputs(common=common, endpoints=endpoints))
+        return partial(build_mesh_gateway, MeshGatewayInputs(common=common, endpoints=endpoints, resolvers=by_host))
 
 
 def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
