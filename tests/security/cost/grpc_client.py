@@ -23,10 +23,13 @@ _GRPC_TYPE: Final = b"\x08"
 class Connection:
     """HTTP/2 connection. It ignores the server's windows, so a request should compress well."""
 
-    def __init__(self, agent: Agent, port: int = GRPC_PORT) -> None:
+    def __init__(self, agent: Agent, port: int = GRPC_PORT, *, keeps_data: bool = False) -> None:
         self.is_closed = False
         self.results: dict[int, tuple[Status, str]] = {}
         self.received_bytes: dict[int, int] = defaultdict(int)
+        self.data: dict[int, bytearray] = defaultdict(bytearray)
+        """Messages of each stream, if `keeps_data` is set."""
+        self._keeps_data = keeps_data
         self._socket = cast(VirtualBackEnd, current_back_end()).connect((agent.address, port), 10)
         self._ids = count(1, 2)
         self._input = b""
@@ -74,6 +77,8 @@ class Connection:
             self._input = self._input[end:]
             if kind == DATA:
                 self.received_bytes[stream] += len(payload)
+                if self._keeps_data:
+                    self.data[stream] += payload
             elif kind == HEADERS and b"grpc-status" in (headers := dict(self._decoder.decode(payload, raw=True))):
                 self.results[stream] = Status(int(headers[b"grpc-status"])), headers.get(b"grpc-message", b"").decode()
 

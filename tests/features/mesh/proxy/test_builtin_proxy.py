@@ -210,6 +210,37 @@ def test_proxy_applies_changed_registration(host: Host, tmp_path: Path) -> None:
         host.connect(port)
 
 
+@pytest.mark.parametrize(
+    "place",
+    [
+        pytest.param(
+            place, marks=pytest.mark.effect_of(f"{place}/Config.local_service_address", f"{place}/Config.handshake_timeout_ms")
+        )
+        for place in ("proxy", "proxy-defaults")
+    ],
+)
+def test_config_sets_the_local_service_and_the_time_for_a_handshake(host: Host, place: str) -> None:
+    name, port = f"from-{place}", fresh_port()
+
+    def configure(**config: object) -> int:
+        if place == "proxy-defaults":
+            host.http("PUT", "config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})
+        return host.register(name, {name: port}, LocalServicePort=1, Config=config if place == "proxy" else {})
+
+    def closes_a_silent_client() -> bool:
+        with host.connect(public_port) as connection:
+            # The default is 10 seconds.
+            connection.settimeout(5)
+            return connection.recv(1) == b""
+
+    configure(local_service_address=f"{host.agent.address}:{ECHO_PORT}")
+    host.start_proxy(f"-sidecar-for={name}")
+    host.wait_until_allowed(port)
+    public_port = configure(handshake_timeout_ms=50)
+    until(closes_a_silent_client, "the shorter time")
+    host.http("DELETE", "config/proxy-defaults/global")
+
+
 def test_central_configuration_is_merged_into_sidecars(host: Host) -> None:
     path = "agent/service/merged-sidecar-proxy"
     host.register("merged", {"other": fresh_port()}, Config={"a": "own"})
