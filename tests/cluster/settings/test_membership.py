@@ -273,7 +273,8 @@ def test_gossip_follows_the_configured_timing(start: Start, back_end: BackEnd, p
 
         third.kill()
         [asked, *_] = until(lambda: capture.list_times(Kind.INDIRECT_PING), "an indirect probe")
-        assert asked - capture.list_times(Kind.PING)[-1] == pytest.approx(2, abs=0.1)
+        # The agent may also have sent a ping for the other member since its own.
+        assert 2 in [round(asked - time, 1) for time in capture.list_times(Kind.PING)]
     # A member is suspected for 12 probe intervals.
     back_end.sleep(70)
     assert pool.find_status(agent, third) == ALIVE
