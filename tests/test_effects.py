@@ -20,7 +20,7 @@ from discovery.model.records import (
 from discovery.model.requests import RegisterRequest
 from tests.effects import find_marked_tests, list_applied_keys
 
-REGISTRATIONS = {
+REGISTRATIONS: dict[str, type[msgspec.Struct]] = {
     "service": ServiceSpec,
     "check": CheckSpec,
     "registration": RegisterRequest,

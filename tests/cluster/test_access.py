@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from dnslib import RCODE
@@ -46,7 +47,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster
         yield started
 
 
-def manage(agent: Agent, method: str, path: str, body: object = None) -> object:
+def manage(agent: Agent, method: str, path: str, body: object = None) -> Any:
     return agent.http(method, f"{path}?token={MANAGEMENT}", body)
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.cluster.agents import Agent, run_agent, until
 
-WEB = {"Name": "web", "Port": 1}
-HTTP = {"Name": "up", "ServiceID": "web", "HTTP": "http://127.0.0.1:1/up?full", "Interval": "1h"}
+WEB: dict[str, Any] = {"Name": "web", "Port": 1}
+HTTP: dict[str, Any] = {"Name": "up", "ServiceID": "web", "HTTP": "http://127.0.0.1:1/up?full", "Interval": "1h"}
 DIRECT = "http://127.0.0.1:1/up?full"
 
 

@@ -109,7 +109,7 @@ def service(name: str, check_id: str = "", status: str = "passing", **fields: An
     return ServiceSpec(name=name, check=CheckSpec(check_id=check_id, ttl=TTL, status=status), **fields)
 
 
-FAILURES: dict[str, Callable[[LocalState], None]] = {
+FAILURES: dict[str, Callable[[LocalState], object]] = {
     "critical": lambda local: local.update_ttl("service:web", "critical", "down"),
     "warning": lambda local: local.update_ttl("service:web", "warning", "slow"),
     "maintenance": lambda local: local.set_service_maintenance("web", True, ""),
@@ -302,7 +302,7 @@ def test_reload_that_moves_checks_makes_nothing_healthy(files: list[ServiceSpec]
     simulate(scenario())
 
 
-MOVES: dict[str, tuple[str, Callable[[LocalState], None]]] = {
+MOVES: dict[str, tuple[str, Callable[[LocalState], object]]] = {
     "to the service": ("", lambda local: local.add_check(CheckSpec(name="x", service_id="web", ttl=TTL))),
     "to a new port": ("", lambda local: local.add_service(service("web", "x", port=81))),
     "to the node": ("web", lambda local: local.add_check(CheckSpec(name="x", ttl=TTL))),

@@ -103,12 +103,9 @@ def check_refusal(folder: Path, consul: ConsulCluster) -> None:
 
 
 def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
-    gateway = {
-        "Node": "edge",
-        "Address": "192.0.2.1",
-        "Service": {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}},
-    }
-    gateway["Service"]["Proxy"] = {"Config": {"envoy_public_listener_json": "{}"}}
+    service = {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}}
+    proxy = {"Config": {"envoy_public_listener_json": "{}"}}
+    gateway = {"Node": "edge", "Address": "192.0.2.1", "Service": {**service, "Proxy": proxy}}
     consul.clients[0].http("PUT", "/v1/catalog/register", gateway)
     for server in consul.servers.values():
         until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")

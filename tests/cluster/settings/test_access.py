@@ -107,7 +107,11 @@ def test_replicated_token_works_without_the_primary_datacenter(server: Agent, tm
 
 @effect_of("audit.enabled", "audit.sink")
 def test_each_sink_has_its_own_path_mode_and_rotation(tmp_path: Path) -> None:
-    limits = {"whole": {"mode": "0640"}, "size": {"rotate_bytes": 1, "rotate_max_files": 2}, "age": {"rotate_duration": "1s"}}
+    limits: dict[str, dict[str, object]] = {
+        "whole": {"mode": "0640"},
+        "size": {"rotate_bytes": 1, "rotate_max_files": 2},
+        "age": {"rotate_duration": "1s"},
+    }
     sinks = {name: {"path": str(tmp_path / name / "audit.json"), **values} for name, values in limits.items()}
     file = tmp_path / "audit.json"
     file.write_text(json.dumps({"audit": {"enabled": True, "sink": sinks}}))

@@ -244,7 +244,8 @@ def test_fields_of_a_service_reach_lookups(agent: Agent, way: int) -> None:
     write(agent, CATALOG, NODE)
     for service in SHOWN:
         assert not write(agent, *[(SERVICE, service | {"Name": "web"}), *list_service_writes(service)][way])
-    instances = until(lambda: len(found := agent.http("GET", "/v1/health/service/web")) == len(SHOWN) and found, "the instances")
+    until(lambda: len(agent.http("GET", "/v1/health/service/web")) == len(SHOWN), "the instances")
+    instances = agent.http("GET", "/v1/health/service/web")
     for service, instance in zip(SHOWN, instances, strict=True):
         assert service.items() <= instance["Service"].items()
     assert [str(record.rdata) for record in agent.dns("v1.web.service.consul").rr] == ["10.1.1.1"]
@@ -263,7 +264,7 @@ def test_checks_of_a_service_are_registered(agent: Agent) -> None:
 @effect_of("registration", "NodeMeta SkipNodeUpdate")
 @effect_of("node", "Meta")
 def test_fields_of_a_node_reach_lookups(agent: Agent) -> None:
-    node = {"ID": "40e4a748-2192-161a-0510-9bf59fe950b5", "Node": "ext", "Address": "10.0.0.2", "Datacenter": "dc1"}
+    node: Json = {"ID": "40e4a748-2192-161a-0510-9bf59fe950b5", "Node": "ext", "Address": "10.0.0.2", "Datacenter": "dc1"}
     node |= {"TaggedAddresses": {"wan": "10.9.9.9"}, "Locality": PLACE}
     stored = node | {"Meta": {"a": "b"}}
     for path, body in ((CATALOG, node | {"NodeMeta": {"a": "b"}}), ("/v1/txn", [{"Node": {"Verb": "set", "Node": stored}}])):
@@ -346,8 +347,9 @@ def test_agent_warns_about_each_field_that_a_check_does_not_use(agent: Agent) ->
 @effect_of("catalog-check", "Interval Timeout ServiceName")
 @effect_of("registration", "Token SwitchedBy ReceivedBy")
 def test_catalog_warns_about_each_field_that_it_does_not_use(agent: Agent) -> None:
-    cases = [(f"Definition.{name}", {"Definition": each}) for name, each in list_cases(IGNORED_BY_ALL, IGNORED_BY_CATALOG)]
-    for name, check in [*cases, *((name, {name: "1s"}) for name in ("Interval", "Timeout", "ServiceName"))]:
+    cases: list[tuple[str, Json]] = [(name, {name: "1s"}) for name in ("Interval", "Timeout", "ServiceName")]
+    cases += [(f"Definition.{name}", {"Definition": each}) for name, each in list_cases(IGNORED_BY_ALL, IGNORED_BY_CATALOG)]
+    for name, check in cases:
         for path, body in list_check_writes(check | {"CheckID": "c"}):
             assert write(agent, path, body).startswith(f"{name} has no effect: ")
     for path, body in list_service_writes({"Weights": {"Passing": 0, "Warning": 1}}):

@@ -103,7 +103,7 @@ LIMITS = {"RateLimits": {"InstanceLevel": {"RequestsPerSecond": 1000}}}
 ALLOW = {"Name": "web", "Action": "allow"}
 PERMISSION = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
 LISTENER = {"Name": "a", "Port": 80, "Protocol": "http"}
-INGRESS = {"Port": 80, "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["a.example"]}]}
+INGRESS: dict[str, Any] = {"Port": 80, "Protocol": "http", "Services": [{"Name": "api", "Hosts": ["a.example"]}]}
 ENTRIES: list[tuple[str, str, dict[str, Any], str]] = [
     ("proxy-defaults", "global", REQUIRED, "EnvoyExtensions[builtin/property-override]"),
     ("proxy-defaults", "global", {"Config": {"EnvoyPublicListenerJSON": "{}"}}, "Config.EnvoyPublicListenerJSON"),

@@ -205,7 +205,7 @@ _EXPOSED_PATH: Final = [
     Row("Protocol", "HTTP2", f"cluster:exposed {_HTTP2}"),
     Row("ParsedFromCheck", True, "listener:exposed source_prefix_ranges.address_prefix=127.0.0.0"),
 ]
-_EXPOSED: Final = {"Path": "/a", "ListenerPort": 21500, "LocalPathPort": 81}
+_EXPOSED: Final[dict[str, Any]] = {"Path": "/a", "ListenerPort": 21500, "LocalPathPort": 81}
 _PROXY_FIELDS: Final = [
     *_below("Expose.Paths", _EXPOSED_PATH, **_EXPOSED),
     Row("Mode", "transparent", "listener:outbound_listener port_value=15001"),

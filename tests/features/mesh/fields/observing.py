@@ -49,7 +49,7 @@ def _decode(name: str, resource: bytes) -> list[str]:
 
 def read_resources(agent: Agent) -> list[str]:
     """Subscribe to all resources of the proxy, and accept responses until no further one follows. This needs virtual time."""
-    resources = {}
+    resources: dict[str, Any] = {}
     requests = [DeltaDiscoveryRequest(node={"id": PROXY_ID}, type_url=kind, resource_names_subscribe=["*"]) for kind in _LABELS]
     with closing(Connection(agent, keeps_data=True)) as connection:
         stream = connection.open(XDS_PATH, {})

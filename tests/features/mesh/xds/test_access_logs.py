@@ -181,5 +181,7 @@ def test_envoy_accepts_the_operators_that_a_write_accepts(mesh: Mesh) -> None:
     set_logs(mesh, TextFormat=" ".join(f"%{each}%" for each in operators.split()))
     bootstrap = subprocess.check_output(mesh.command("-sidecar-for=api", "-bootstrap", TOKEN), text=True)
     assert "%TRACE_ID%" in bootstrap
-    result = subprocess.run([find("envoy"), "--mode", "validate", "--config-yaml", bootstrap], capture_output=True, text=True)
+    result = subprocess.run(
+        [str(find("envoy")), "--mode", "validate", "--config-yaml", bootstrap], capture_output=True, text=True
+    )
     assert result.returncode == 0, result.stderr
