@@ -178,11 +178,12 @@ def test_secondary_datacenter_refuses_what_its_primary_one_would_store(tmp_path:
         assert_refused(secondary, "/v1/config", {"Kind": "service-defaults", "Name": "a", **LIMITS}, "RateLimits")
 
 
-def test_bootstrap_entry_with_a_protection_is_not_created(tmp_path: Path) -> None:
+def test_bootstrap_entry_with_a_protection_is_an_invalid_configuration(tmp_path: Path) -> None:
     entry = 'kind = "proxy-defaults" name = "global" config { envoy_local_cluster_json = "{}" }'
-    with run_agent(tmp_path, "s1", "-server", "-bootstrap", f"-hcl=config_entries {{ bootstrap {{ {entry} }} }}") as server:
-        until(lambda: "envoy_local_cluster_json is not supported, and cannot be added" in server.log(), "the leader's error")
-        assert server.http("GET", "/v1/config/proxy-defaults") == []
+    (file := tmp_path / "server.hcl").write_text(f"server = true config_entries {{ bootstrap {{ {entry} }} }}")
+    result = programs.run("validate", "-partial", str(file))
+    assert result.code == 1
+    assert "config_entries.bootstrap[0]: Config.envoy_local_cluster_json is not supported" in result.err
 
 
 def test_restored_entries_can_be_rewritten_given_a_denial_and_deleted(tmp_path: Path) -> None:

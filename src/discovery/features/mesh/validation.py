@@ -34,9 +34,15 @@ def validate(options: Options, errors: ErrorCollector) -> None:
         if options.server and options.connect.ca_provider == VAULT and find_spec("hvac") is None:
             errors.add(f"connect.ca_provider: {describe_missing_hvac()}", "connect.ca_provider")
     try:
-        read_bootstrap_entries(options)
+        requests = read_bootstrap_entries(options)
     except ConfigError as error:
         errors.add_for_item(str(error))
+        return
+    for number, request in enumerate(requests if options.server else ()):
+        # The leader would not create the entry. A new cluster would then run without its denials too.
+        for found in find_gaps(request.kind, request.entry or {}):
+            if found.is_protection:
+                errors.add_for_item(f"config_entries.bootstrap[{number}]: {found.field} is not supported. {found.gap.reason}")
 
 
 def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:
@@ -72,8 +78,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
     for number, request in enumerate(read_bootstrap_entries(options) if options.server else ()):
         for found in find_gaps(request.kind, request.entry or {}):
-            refusal = f"{found.field} is not supported, so the entry is not created. {found.gap.reason}"
-            yield f"config_entries.bootstrap[{number}]: {refusal if found.is_protection else found}"
+            yield f"config_entries.bootstrap[{number}]: {found}"
     if not options.server and any(key.startswith("connect.ca_") for key in settings):
         yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."
     elif not options.connect.enabled and any(key.startswith("connect.ca_") for key in settings):
