@@ -5,12 +5,13 @@ import functools
 import logging
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final
 
 import msgspec
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
 from discovery.telemetry import Metrics, fields
@@ -40,7 +41,7 @@ from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
 from .shuffled_response import shuffle_response
 from .sockets import Sockets
-from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, StaleCache
+from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
 from .wire import (
@@ -91,10 +92,13 @@ class ServeStaleResolver:
         self._stale_resolver = stale_resolver
         self._ttl = ttl
         self._clock = clock
-        self._recheck_at = 0.0
+        self._recheck_at: BoundedMap[Hashable, float] = BoundedMap(MAX_REPLIES)
+        """Time until which stale data is used at once, by the source that has failed."""
 
     async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
-        if self._clock() < self._recheck_at:
+        # Other names are sources of their own, because a prepared query or an alias may have failed in any datacenter.
+        source = lookup.datacenter if isinstance(lookup, NodeLookup | ServiceLookup) else lowercase(query.name)
+        if self._clock() < (self._recheck_at.get(source) or 0.0):
             stale_result = await self._resolve_stale(query, lookup, client)
             if stale_result is not None:
                 return stale_result
@@ -106,7 +110,7 @@ class ServeStaleResolver:
             stale_result = await self._resolve_stale(query, lookup, client)
             if stale_result is None:
                 return await fresh
-            self._recheck_at = self._clock() + FAILURE_RECHECK_SECONDS
+            self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
             _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
             return stale_result
         finally:

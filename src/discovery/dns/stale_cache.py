@@ -38,7 +38,7 @@ MAX_REPLIES: Final = 4096
 CLIENT_RESPONSE_SECONDS: Final = 1.8
 """Time after which a client receives stale data if the catalog has not responded (RFC 8767, section 5)."""
 FAILURE_RECHECK_SECONDS: Final = 1.0
-"""Time after a failure during which lookups with stale data do not read the catalog (RFC 8767, section 5)."""
+"""Time after a failure during which lookups with stale data do not read that datacenter (RFC 8767, section 5)."""
 KEEP_SECONDS: Final = 3 * 86400.0
 """Time for which `use_cache` follows a reply without lookups, and uses one that it cannot read again. Consul has the same."""
 _PACING: Final = Pacing(max_retry_seconds=30.0, first_retry_seconds=2.0)

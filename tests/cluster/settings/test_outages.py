@@ -10,7 +10,7 @@ from urllib.error import HTTPError
 import pytest
 from dnslib import RCODE
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, run_agent, running, until
 from tests.cluster.test_access import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
 
 SERVICE, NODE, QUERY = NAMES = ("web.service.consul", "n.node.consul", "web.query.consul")
@@ -96,3 +96,18 @@ def test_cached_http_reads_outlast_an_outage(tmp_path: Path) -> None:
         assert [read(path, "max-age=0, stale-if-error=600") for path in paths] == before
         with pytest.raises(HTTPError, match="500"):
             read("query/web/execute", "max-age=0, stale-if-error=1")
+
+
+def test_outage_of_another_datacenter_does_not_make_local_answers_stale(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s2", "-server", "-bootstrap", "-datacenter=dc2") as remote:
+        flags = (f"-retry-join-wan={remote.address}", "-hcl=dns_config { use_cache = true }")
+        with run_agent(tmp_path, "s1", "-server", "-bootstrap", *flags) as server:
+            for agent in (server, remote):
+                register(agent, "10.0.0.1")
+            server.http("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
+            until(lambda: resolve(server, "web.service.dc2.consul"), "a path to dc2")
+            assert resolve(server, QUERY) == ["10.0.0.1"]
+            register(server, "10.0.0.2")
+            remote.kill()
+            until(lambda: server.dns("web.service.dc2.consul", "SRV").rr and "stale data" in server.log(), "a stale answer", 60)
+            assert resolve(server, QUERY) == ["10.0.0.2"]
