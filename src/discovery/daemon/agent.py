@@ -687,6 +687,9 @@ class Agent:
         for key in unapplied:
             if key == "encrypt" and self.gossip.uses_keyring_files():
                 self.gossip.check_configured_key(options.encrypt)
+            elif key.startswith("autopilot."):
+                text = 'option changed, but applies only to a new cluster; run "discovery operator autopilot set-config"'
+                _log.warning(text, extra=fields(option=key))
             else:
                 _log.warning("option changed, restart the agent to apply it", extra=fields(option=key))
         self.certificates.replace(contexts)

@@ -45,12 +45,16 @@ def test_write_that_an_agent_will_undo_is_reported(tmp_path: Path) -> None:
             assert "/v1/agent/service/register" in warning
         headers = server.exchange("PUT", "/v1/catalog/register", {**owned, "Check": {"Name": "disk"}})[1]
         assert "/v1/agent/check/register" in headers[WARNING]
+        node = {"Node": client.name, "Address": client.address, "NodeMeta": {"rack": "1"}}
+        assert "node_meta" in server.exchange("PUT", "/v1/catalog/register", node)[1][WARNING]
+        assert WARNING not in server.exchange("PUT", "/v1/catalog/register", {**node, "SkipNodeUpdate": True})[1]
         external = {"Node": "external", "Address": "10.0.0.1", "Service": {"Service": "db"}}
         assert WARNING not in server.exchange("PUT", "/v1/catalog/register", external)[1]
 
         client.http("PUT", "/v1/agent/service/register", {"Name": "own"})
         client.http("PUT", "/v1/agent/service/deregister/own")
         until(lambda: not server.http("GET", "/v1/catalog/service/web"), "the agent to remove web", 150)
+        until(lambda: "rack" not in server.http("GET", f"/v1/catalog/node/{client.name}")["Node"]["Meta"], "its own metadata")
         service, check = (line for line in client.log().splitlines() if "this agent does not have it" in line)
         assert "service=web" in service
         assert "check=disk" in check
@@ -96,3 +100,14 @@ def test_rotated_key_of_a_single_server_overrides_encrypt(tmp_path: Path) -> Non
         server.kill()
         server.start().ready()
         assert [list(pool["Keys"]) for pool in server.http("GET", "/v1/operator/keyring")] == [[OTHER_KEY], [OTHER_KEY]]
+
+
+def test_reload_names_the_command_that_changes_autopilot(tmp_path: Path) -> None:
+    file = tmp_path / "autopilot.hcl"
+    file.write_text("")
+    with run_agent(tmp_path, "n1", "-server", "-bootstrap", f"-config-file={file}") as agent:
+        file.write_text("autopilot { max_trailing_logs = 99 }")
+        agent.http("PUT", "/v1/agent/reload")
+        (line,) = (line for line in agent.log().splitlines() if "option=autopilot.max_trailing_logs" in line)
+        assert "operator autopilot set-config" in line
+        assert "restart" not in line

@@ -77,10 +77,18 @@ def warn_of_owning_agent(context: RequestContext, request: RegisterRequest) -> N
     """Warn if the agent of the node will undo a registration. It keeps only the tags of a service with `EnableTagOverride`."""
     agent, service = context.api.agent, request.service
     has_records = not service.enable_tag_override if service else request.check or request.checks
-    if has_records and request.datacenter in ("", agent.datacenter) and agent.has_living_agent(request.node):
-        kind, name = ("service", f'the service "{service.id or service.service}"') if service else ("check", "the checks")
-        text = f'The agent of the node "{request.node}" will undo this write of {name} at its next sync.'
-        context.warn([f"{text} Use /v1/agent/{kind}/register at that agent, or a node without an agent."])
+    if request.datacenter not in ("", agent.datacenter) or not agent.has_living_agent(request.node):
+        return
+    if has_records and service:
+        name, remedy = f'the service "{service.id or service.service}"', "/v1/agent/service/register"
+    elif has_records:
+        name, remedy = "the checks", "/v1/agent/check/register"
+    elif request.node_meta and not (service or request.skip_node_update):
+        name, remedy = "NodeMeta", "the key node_meta"
+    else:
+        return
+    text = f'The agent of the node "{request.node}" will undo this write of {name} at its next sync.'
+    context.warn([f"{text} Use {remedy} at that agent, or a node without an agent."])
 
 
 @documented("Deregisters a node, a service or a check.", params=COMMON, body=DeregisterBody, reply=bool)
