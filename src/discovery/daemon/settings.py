@@ -231,6 +231,7 @@ def http_options(options: Options, features: Sequence[Feature] = ()) -> HttpOpti
         coordinates=not options.disable_coordinates,
         filter_unprintable_paths=not options.disable_http_unprintable_char_filter,
         dns_domain=options.domain,
+        alt_domain=options.alt_domain,
         ui_path=re.sub("/+", "/", f"/{options.ui_content_path}/") if options.ui or options.ui_dir else "",
         ui_dir=options.ui_dir,
         ui_service_dashboard=options.ui_config.dashboard_url_templates.get("service", ""),

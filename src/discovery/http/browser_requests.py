@@ -24,17 +24,17 @@ _ANY: Final = "*"
 class BrowserRequests:
     """Decides which web pages may write.
 
-    These are the pages of this agent, if the browser reaches it under an IP address, `localhost`, the node name or a name in the
+    These are the pages of this agent, if the browser reaches it under an IP address, `localhost`, the node name or a name in a
     DNS domain, and the pages of the configured origins.
     """
 
     def __init__(
-        self, allowed_origins: Iterable[str], response_headers: Mapping[str, str], *, node_name: str, dns_domain: str
+        self, allowed_origins: Iterable[str], response_headers: Mapping[str, str], *, node_name: str, dns_domains: Iterable[str]
     ) -> None:
         cors = [value for name, value in response_headers.items() if name.lower() == "access-control-allow-origin"]
         self._allowed_origins = frozenset(origin.lower().rstrip("/") for origin in (*allowed_origins, *cors))
         self._node_name = node_name.lower()
-        self._domains = ("." + dns_domain.lower().strip("."), ".localhost")
+        self._domains = tuple("." + domain.lower().strip(".") for domain in (*dns_domains, "localhost") if domain.strip("."))
 
     def find_refusal(self, headers: CIMultiDictProxy[str]) -> str | None:
         """Return the error text if a browser sent a write with these headers for a foreign web page, else None."""

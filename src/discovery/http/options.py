@@ -28,6 +28,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     """Serves the profiles at `/debug/pprof/`."""
     coordinates: bool = True
     dns_domain: str = "consul"
+    alt_domain: str = ""
     filter_unprintable_paths: bool = True
     ui_path: str = ""
     """Path of the web interface, with a slash at both ends. Empty: the web interface is off."""

@@ -161,7 +161,7 @@ class HttpServer:
             options.allowed_origins,
             options.response_headers,
             node_name=self.api.agent.node_name,
-            dns_domain=options.dns_domain,
+            dns_domains=(options.dns_domain, options.alt_domain),
         )
         headers = [b"Vary: Accept-Encoding\r\n"]
         headers += [header(name, value) for name, value in options.response_headers.items()]

@@ -17,6 +17,7 @@ http_config {
 }
 disable_http_unprintable_char_filter = true
 enable_debug = true
+alt_domain = "second.test"
 """
 QUERY_TIMES = 'default_query_time = "1s" max_query_time = "8s"'
 
@@ -55,6 +56,15 @@ def test_only_pages_of_allowed_origins_may_write(agent: Agent) -> None:
     for origin, status in (("https://shop.example", 200), ("https://other.example", 403)):
         with contextlib.closing(http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=15)) as connection:
             connection.request("PUT", "/v1/kv/page", headers={"Origin": origin})
+            assert connection.getresponse().status == status
+
+
+@pytest.mark.effect_of("alt_domain")
+def test_own_pages_may_write_under_names_of_both_domains(agent: Agent) -> None:
+    for domain, status in (("consul", 200), ("second.test", 200), ("other.test", 403), ("other.test.", 403)):
+        host = f"consul.service.{domain}:{HTTP_PORT}"
+        with contextlib.closing(http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=15)) as connection:
+            connection.request("PUT", "/v1/kv/page", headers={"Host": host, "Origin": f"http://{host}"})
             assert connection.getresponse().status == status
 
 

@@ -193,4 +193,5 @@ def _etcd_options(options: Options) -> EtcdOptions:
         requires_remote_identity=options.acl.is_denying_by_default(),
         allowed_origins=options.http_config.allowed_origins,
         dns_domain=options.domain,
+        alt_domain=options.alt_domain,
     )

@@ -89,11 +89,12 @@ def passing_check(service_id: str) -> dict:
         ("v2.Web.service", ServiceLookup("Web", "v2")),
         ("web.service.dc2", ServiceLookup("web", "", "dc2")),
         ("web.service.dc2.consul.", ServiceLookup("web", "", "dc2")),
+        ("web.service.second.test", ServiceLookup("web")),
         ("rpc.port.web.service", ServiceLookup("web", port_name="rpc")),
     ],
 )
 def test_names_are_those_of_dns(name: str, lookup: ServiceLookup) -> None:
-    assert parse_lookup(name, "consul") == lookup
+    assert parse_lookup(name, "consul", "second.test") == lookup
 
 
 @pytest.mark.parametrize("name", ["", "*", "web:80", "web.dc2", "a.node", "a.query", "a.connect", "a..service", "é", "a" * 999])

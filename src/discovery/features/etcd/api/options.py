@@ -54,6 +54,7 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     allowed_origins: tuple[str, ...] = ()
     """Origins of the web pages that may use the JSON gateway."""
     dns_domain: str = "consul"
+    alt_domain: str = ""
 
     def create_quota(self) -> ClientQuota:
         return ClientQuota(self.max_connections, self.max_connections_per_client)

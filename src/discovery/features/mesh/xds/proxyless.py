@@ -108,14 +108,14 @@ class _Resolution(NamedTuple):
     problems: frozenset[str] = frozenset()
 
 
-def parse_lookup(name: str, domain: str) -> ServiceLookup:
-    """Return what a name selects: a service, or its DNS name with or without the domain. Raises `InvalidRequest`."""
-    labels, zone = name.removesuffix(".").split("."), parse_name(domain)
+def parse_lookup(name: str, domain: str, alt_domain: str = "") -> ServiceLookup:
+    """Return what a name selects: a service, or its DNS name with or without a domain. Raises `InvalidRequest`."""
+    labels, zones = name.removesuffix(".").split("."), Zones(parse_name(domain), parse_name(alt_domain))
     if _NAME.fullmatch(name):
         if len(labels) == 1:
             return ServiceLookup(labels[0])
         full = tuple(label.encode() for label in labels)
-        lookup = classify(full if Zones(zone).find(full) else (*full, *zone), Zones(zone))
+        lookup = classify(full if zones.find(full) else (*full, *zones.primary), zones)
         if isinstance(lookup, ServiceLookup) and not (lookup.connect or lookup.ingress):
             # DNS disregards the letter case, but the rules of a token do not.
             spelling = next((label for label in reversed(labels) if label.lower() == lookup.service), lookup.service)
@@ -133,7 +133,7 @@ async def _resolve(
     timeout_margin: float,
 ) -> _Resolution | None:
     """Return the resources of a name, or None while they are unknown. Raises `DiscoveryError` if that is due to an error."""
-    lookup = parse_lookup(name, rules.domain)
+    lookup = parse_lookup(name, *rules.domains)
     chain = queries.watch(reads.read_chain, caller, lookup.service, reads.Overrides(lookup.datacenter)).get()
     if chain is None:
         return None
@@ -372,7 +372,7 @@ class _Session:
         for name in names:
             # The servers check this too. But all clients share the limit for queries, so a refused name must not start one.
             try:
-                identity.require(SERVICE, Access.READ, parse_lookup(name, rules.domain).service)
+                identity.require(SERVICE, Access.READ, parse_lookup(name, *rules.domains).service)
             except DiscoveryError as error:
                 errors[name] = error.with_traceback(None)
                 continue

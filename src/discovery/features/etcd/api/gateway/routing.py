@@ -60,7 +60,9 @@ class Gateway:
         self.max_json_values = max(8192, 32 * options.max_txn_ops)
         self.pages: dict[str, PageHandler] = {}
         self._router = router
-        self._browsers = BrowserRequests(options.allowed_origins, {}, node_name=options.name, dns_domain=options.dns_domain)
+        self._browsers = BrowserRequests(
+            options.allowed_origins, {}, node_name=options.name, dns_domains=(options.dns_domain, options.alt_domain)
+        )
         self._parser = RequestParser()
         self._parse_cached = functools.lru_cache(maxsize=1024)(self._parse)
 
