@@ -171,7 +171,7 @@ def upstream(config: object) -> dict[str, Any]:
         {"EnvoyExtensions": [{"Name": "builtin/lua"}]},
         {"EnvoyExtensions": [{"name": "builtin/wasm"}]},
         {"AccessLogs": {"Enabled": True, "Type": "file", "Path": "/etc/profile"}},
-        {"accesslogs": {"path": "/etc/profile"}},
+        {"accesslogs": {"type": "file", "path": "/etc/profile"}},
     ],
     ids=json.dumps,
 )
@@ -220,7 +220,7 @@ def test_only_the_central_file_for_access_logs_needs_no_mesh_write(target: Targe
     assert target.send("agent/service/register", "shop", service) == 200
     path = f"/v1/catalog/connect/shop-logged?token={ROOT}"
     until(lambda: [row["ServiceProxy"].get("AccessLogs") for row in target.agent.http("GET", path)] == [logs], "the sidecar")
-    assert target.register_proxy("shop", {"AccessLogs": {"Path": "/etc/profile"}}) == everywhere(403)
+    assert target.register_proxy("shop", {"AccessLogs": {"Type": "file", "Path": "/etc/profile"}}) == everywhere(403)
     assert target.register_proxy("shop", {"AccessLogs": {"Enabled": True, "Type": "stderr"}}) == everywhere(200)
     invalid = target.register_proxy("shop", {"AccessLogs": {"TextFormat": "%UNKNOWN%"}})
     assert invalid == everywhere(400) | {"txn": 409, "bulk": 409}

@@ -109,6 +109,12 @@ def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
         yield "A service with Connect.Native needs a Port or a SocketPath"
     if logs := service.proxy.access_logs:
         yield from find_format_mistakes(logs.json_format, logs.text_format)
+        if logs.type not in ("", "stdout", "stderr", "file"):
+            yield f'AccessLogs.Type is {logs.type!r:.100}, expected "stdout", "stderr" or "file"'
+        if bool(logs.path) != (logs.type == "file"):
+            yield 'AccessLogs.Path and the Type "file" must be set together'
+        if logs.json_format and logs.text_format:
+            yield "AccessLogs has both JSONFormat and TextFormat, expected at most one"
     if service.kind != CONNECT_PROXY:
         return
     if service.proxy.destination_service_name == "*":

@@ -206,9 +206,10 @@ def install(server: ServerContext) -> None:
 
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
-    command = _validate_register(server.store, request)
-    # Agents must be able to sync all that they have. A client of the HTTP API may have copied the metadata of an agent's node.
-    if not is_registered_by_agent(request.node_meta) or (request.received_by and not request.switched_by):
+    # A client of the HTTP API may have copied the metadata of an agent's node.
+    is_synced = is_registered_by_agent(request.node_meta) and bool(request.switched_by or not request.received_by)
+    command = _validate_register(server.store, request, is_synced=is_synced)
+    if not is_synced:
         refuse_new_protections(server.store, request.node, request.service)
     await _correct_author(server, request)
     # The comparison is a read.
@@ -300,7 +301,7 @@ async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.
             authors.set_token(identity.known_accessor, identity.description)
 
 
-def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Register:
+def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_synced: bool = False) -> c.Register:
     """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
     if not request.node:
         raise InvalidRequest("Must provide node")
@@ -309,7 +310,6 @@ def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Regis
     validate_node_id(request.id)
     service = without_virtual_ips(validate_service(request.service)) if request.service is not None else None
     # An agent has validated its services, and must be able to sync those that it has from an earlier release.
-    is_synced = is_registered_by_agent(request.node_meta)
     if service is not None and not is_synced and (problem := find_new_mistake(store, request.node, service)):
         raise InvalidRequest(problem)
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
