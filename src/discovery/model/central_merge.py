@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from .naming import match_names
+from .naming import fold_key
 from .records import MeshGateway, NodeService, Proxy, Upstream
 
 Entry: TypeAlias = Mapping[str, Any]
@@ -29,6 +29,8 @@ _UPSTREAM_CONFIG_FIELDS: Final = (
 )  # fmt: skip
 _PERCENTAGES: Final = ("EnforcingConsecutive5xx", "EnforcingConsecutiveGatewayFailure", "MaxEjectionPercent")
 """Fields in which 0 is a value, and does not stand for the default."""
+_LOG_ALTERNATIVES: Final = (("JSONFormat", "TextFormat"), ("Type", "Path"))
+"""Fields of `AccessLogs` that a registration replaces together."""
 _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
 
 
@@ -52,6 +54,9 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
     merged["EnvoyExtensions"] = [
         each for layer in (common, own, registered) for each in layer.get("EnvoyExtensions") or ()
     ] or None
+    for group in _LOG_ALTERNATIVES:
+        if logs := _select(registered.get("AccessLogs") or {}, group):
+            merged["AccessLogs"] = {name: value for name, value in merged["AccessLogs"].items() if name not in group} | logs
     proxy = msgspec.convert(merged, Proxy)
     config = _merge_configs(common.get("Config") or {}, _to_config(_select(own, _CONFIG_FIELDS)), service.proxy.config or {})
     overrides: dict[tuple[str, str], Entry] = {}
@@ -95,7 +100,7 @@ def _is_service(upstream: Upstream) -> bool:
     return upstream.destination_type != "prepared_query"
 
 
-def _select(entry: Entry, names: tuple[str, ...]) -> Entry:
+def _select(entry: Entry, names: tuple[str, ...]) -> dict[str, Any]:
     return {name: entry[name] for name in names if entry.get(name)}
 
 
@@ -112,10 +117,11 @@ def overlay(*layers: Entry) -> dict[str, Any]:
 
 
 def _merge_configs(*layers: Entry) -> dict[str, Any]:
-    """Combine settings of a proxy. A later one replaces an earlier one, also if its name has another letter case."""
+    """Combine settings of a proxy. A later one replaces an earlier one, in any spelling of its name."""
     result: dict[str, Any] = {}
     for layer in layers:
-        result = {**match_names(result, layer), **layer}
+        spellings = {fold_key(key): key for key in layer}
+        result = {**{spellings.get(fold_key(key), key): value for key, value in result.items()}, **layer}
     return result
 
 

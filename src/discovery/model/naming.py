@@ -25,6 +25,17 @@ def match_names(values: Mapping[str, Any], names: Iterable[str]) -> dict[str, An
     return {spellings.get(key.lower(), key): value for key, value in values.items()}
 
 
+def fold_key(key: str) -> str:
+    """Return the same text for all spellings of a key in the `Config` of a proxy, such as `bind_port` and `BindPort`."""
+    return key.replace("_", "").lower()
+
+
+def get_key(config: Mapping[str, Any], name: str) -> Any:
+    """Return the value of a key in any of these spellings, or None."""
+    folded = fold_key(name)
+    return next((value for key, value in config.items() if fold_key(key) == folded), None)
+
+
 def match_fields(value: Any, record: type[msgspec.Struct]) -> Any:
     """Apply `match_names` with the fields of `record`, for `msgspec.convert`. Return a value that is no object unchanged."""
     return match_names(value, record.__struct_encode_fields__) if isinstance(value, Mapping) else value

@@ -18,14 +18,17 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from .errors import InvalidRequest
+from .naming import fold_key
 from .records import NodeService
-from .service_rules import CONNECT_PROXY, GATEWAYS
+from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
 
 SERVICE: Final = "service"
 SIDECAR: Final = "sidecar"
-GATEWAY: Final = "gateway"
-REGISTRATIONS: Final = (SERVICE, SIDECAR, GATEWAY)
+_EDGE: Final = "gateway (API or ingress)"
+_INNER: Final = "gateway (mesh or terminating)"
+REGISTRATIONS: Final = (SERVICE, SIDECAR, _EDGE, _INNER)
 """Owners of the fields of registrations. The other owners are kinds of entries."""
+_OWNER_OF_KIND: Final = {**dict.fromkeys(GATEWAYS, _INNER), API_GATEWAY: _EDGE, INGRESS_GATEWAY: _EDGE, CONNECT_PROXY: SIDECAR}
 
 
 class Effect(Enum):
@@ -77,22 +80,29 @@ class Finding(NamedTuple):
 RAW_OVERRIDES: Final = ("envoy_public_listener_json", "envoy_local_cluster_json", "envoy_listener_json", "envoy_cluster_json")
 """Keys that replace a listener or cluster, which may contain filters or TLS of its own."""
 _TEMPLATE: Final = "envoy_bootstrap_json_tpl"
-_BOOTSTRAP_KEYS: Final = (
+BOOTSTRAP_KEYS: Final = (
     "envoy_prometheus_bind_addr", "envoy_stats_bind_addr", "envoy_ready_bind_addr", "envoy_statsd_url", "envoy_dogstatsd_url",
     "envoy_stats_tags", "envoy_stats_flush_interval", "envoy_stats_config_json", "envoy_extra_stats_sinks_json",
-    "envoy_extra_static_clusters_json", "envoy_extra_static_listeners_json", "envoy_tracing_json",
+    "envoy_extra_static_clusters_json", "envoy_extra_static_listeners_json", "envoy_tracing_json", _TEMPLATE,
 )  # fmt: skip
 _SIDECAR_KEYS: Final = (
     "protocol", "bind_address", "bind_port", "local_connect_timeout_ms", "local_request_timeout_ms", "local_idle_timeout_ms",
     "max_inbound_connections", "max_request_headers_kb", "balance_inbound_connections", "local_service_address",
     "handshake_timeout_ms",
 )  # fmt: skip
-_GATEWAY_KEYS: Final = (
+_BIND_KEYS: Final = (
     "envoy_gateway_bind_addresses", "envoy_gateway_bind_tagged_addresses", "envoy_gateway_no_default_bind",
     "envoy_mesh_gateway_bind_addresses", "envoy_mesh_gateway_bind_tagged_addresses", "envoy_mesh_gateway_no_default_bind",
-    "envoy_gateway_trusted_hops", "connect_timeout_ms",
 )  # fmt: skip
+_EDGE_KEYS: Final = (*_BIND_KEYS, "envoy_gateway_trusted_hops")
+_INNER_KEYS: Final = (*_BIND_KEYS, "connect_timeout_ms")
+_PROXY_KEYS: Final = tuple(dict.fromkeys((*_SIDECAR_KEYS, *_EDGE_KEYS, *_INNER_KEYS)))
 _UPSTREAM_KEYS: Final = ("protocol", "connect_timeout_ms", "limits", "passive_health_check", "balance_outbound_connections")
+_LIMIT_KEYS: Final = ("max_connections", "max_pending_requests", "max_concurrent_requests", "passive_health_check")
+_PASSIVE_CHECK_KEYS: Final = (
+    "interval", "max_failures", "consecutive_5xx", "enforcing_consecutive_5xx", "consecutive_gateway_failure",
+    "enforcing_consecutive_gateway_failure", "max_ejection_percent", "base_ejection_time",
+)  # fmt: skip
 
 # --- The table ---
 
@@ -143,7 +153,7 @@ def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
 def _list_config_gaps(owners: tuple[str, ...], path: str, keys: tuple[str, ...], reader: str) -> Iterator[Gap]:
     yield from (Gap(owners, f"{path}.{key}", _REMOVE, Effect.CLOSES_PROXY) for key in RAW_OVERRIDES)
     yield Gap(owners, f"{path}.{_TEMPLATE}", "Remove it, and edit the output of -bootstrap.", Effect.PREVENTS_START)
-    yield _build_unread_keys(owners, path, (*keys, *_BOOTSTRAP_KEYS, *RAW_OVERRIDES, _TEMPLATE), reader)
+    yield _build_unread_keys(owners, path, (*keys, *BOOTSTRAP_KEYS, *RAW_OVERRIDES), reader)
 
 
 def _build_unread_keys(owners: tuple[str, ...], path: str, keys: tuple[str, ...], reader: str) -> Gap:
@@ -167,11 +177,14 @@ PROXY_WITHOUT_KIND: Final = Gap(
 GAPS: Final = (
     # Registrations
     *_list_proxy_gaps(REGISTRATIONS, "Proxy."),
-    *_list_config_gaps((SERVICE,), "Proxy.Config", (*_SIDECAR_KEYS, *_GATEWAY_KEYS), "proxy"),
+    *_list_config_gaps((SERVICE,), "Proxy.Config", _PROXY_KEYS, "proxy"),
     *_list_config_gaps((SIDECAR,), "Proxy.Config", _SIDECAR_KEYS, "sidecar"),
-    *_list_config_gaps((GATEWAY,), "Proxy.Config", _GATEWAY_KEYS, "gateway"),
+    *_list_config_gaps((_EDGE,), "Proxy.Config", _EDGE_KEYS, "API or ingress gateway"),
+    *_list_config_gaps((_INNER,), "Proxy.Config", _INNER_KEYS, "mesh or terminating gateway"),
     *(Gap(REGISTRATIONS, f"Proxy.Upstreams.Config.{key}", _REMOVE, Effect.CLOSES_PORT) for key in RAW_OVERRIDES),
     _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config", (*_UPSTREAM_KEYS, *RAW_OVERRIDES), "upstream"),
+    _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config.limits", _LIMIT_KEYS, "upstream"),
+    _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config.passive_health_check", _PASSIVE_CHECK_KEYS, "upstream"),
     Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPeer", f"{_NO_PEERS}, and the port of the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPort", "the mesh has no named ports, and the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.LocalServicePorts", "a sidecar forwards only to LocalServicePort"),
@@ -183,9 +196,9 @@ GAPS: Final = (
         applies=lambda name: name == "*",
         condition="`*`",
     ),
-    Gap((GATEWAY,), "Proxy.Expose", "only sidecars expose paths", applies=_has_values),
+    Gap((_EDGE, _INNER), "Proxy.Expose", "only sidecars expose paths", applies=_has_values),
     Gap(
-        (GATEWAY,),
+        (_EDGE, _INNER),
         "Proxy.Mode",
         "only sidecars can be transparent",
         applies=lambda mode: mode == "transparent",
@@ -194,7 +207,7 @@ GAPS: Final = (
     PROXY_WITHOUT_KIND,
     # Defaults
     *_list_proxy_gaps(_DEFAULTS, ""),
-    *_list_config_gaps(("proxy-defaults",), "Config", (*_SIDECAR_KEYS, *_GATEWAY_KEYS), "proxy"),
+    *_list_config_gaps(("proxy-defaults",), "Config", _PROXY_KEYS, "proxy"),
     Gap(("proxy-defaults",), "FailoverPolicy", _IN_ORDER),
     Gap(("proxy-defaults", "service-resolver"), "PrioritizeByLocality", _NO_LOCALITY),
     Gap(("service-defaults",), "RateLimits", _REMOVE, Effect.CLOSES_PROXY, _having("InstanceLevel")),
@@ -266,8 +279,7 @@ def find_gaps(owner: str, document: Mapping[str, Any]) -> Iterator[Finding]:
 
 def find_definition_gaps(definition: Mapping[str, Any]) -> Iterator[Finding]:
     """Yield those of a service, and of the sidecar in its definition."""
-    kind = definition.get("Kind")
-    yield from find_gaps(SIDECAR if kind == CONNECT_PROXY else GATEWAY if kind in GATEWAYS else SERVICE, definition)
+    yield from find_gaps(_OWNER_OF_KIND.get(str(definition.get("Kind")), SERVICE), definition)
     if isinstance(sidecar := (definition.get("Connect") or {}).get("SidecarService"), Mapping):
         yield from (Finding(f"Connect.SidecarService.{field}", gap) for field, gap in find_gaps(SIDECAR, sidecar))
 
@@ -286,10 +298,10 @@ def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) 
 
 def _find_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> Iterator[Finding]:
     if protections := [each for each in new if each.is_protection]:
-        remaining = Counter(_fold_key(each.field) for each in stored if each.is_protection)
+        remaining = Counter(fold_key(each.field) for each in stored if each.is_protection)
         for each in protections:
-            remaining[_fold_key(each.field)] -= 1
-            if remaining[_fold_key(each.field)] < 0:
+            remaining[fold_key(each.field)] -= 1
+            if remaining[fold_key(each.field)] < 0:
                 yield each
 
 
@@ -304,19 +316,14 @@ def _walk(gap: Gap, value: Any, steps: list[str], field: str) -> Iterator[tuple[
         yield field, value
     elif isinstance(value, Mapping):
         if steps[0] == "*":
-            known = set(map(_fold_key, gap.known_keys))
-            keys = [key for key in value if _fold_key(key) not in known]
+            known = set(map(fold_key, gap.known_keys))
+            keys = [key for key in value if fold_key(key) not in known]
         elif field.endswith("Config"):
-            keys = [key for key in value if _fold_key(key) == _fold_key(steps[0])]
+            keys = [key for key in value if fold_key(key) == fold_key(steps[0])]
         else:
             keys = [steps[0]] if steps[0] in value else []
         for key in keys:
             yield from _walk(gap, value[key], steps[1:], f"{field}.{key[:_MAX_NAME_LENGTH]}" if field else key)
-
-
-def _fold_key(key: str) -> str:
-    """Return the same text for all spellings of a key that proxies read, such as `bind_port` and `BindPort`."""
-    return key.replace("_", "").lower()
 
 
 _BY_OWNER: Final = {

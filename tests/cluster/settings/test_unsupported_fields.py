@@ -54,6 +54,39 @@ def test_each_way_to_register_warns_about_a_key_that_nothing_reads(client: Agent
         assert WARNING not in client.exchange("PUT", path, body)[1]
 
 
+@pytest.mark.parametrize("block", ["limits", "PassiveHealthCheck"])
+def test_unread_key_inside_a_setting_of_an_upstream_causes_a_warning(client: Agent, block: str) -> None:
+    config = {"limits": {"MaxConnections": 1}, "PassiveHealthCheck": {"max_failures": 1}}
+    upstream = {"DestinationName": "db", "LocalBindPort": 9, "Config": config}
+    assert WARNING not in client.exchange("PUT", *list_registrations("nested", Upstreams=[upstream])[0])[1]
+    config[block]["max_errors"] = 1
+    for path, body in list_registrations("nested", Upstreams=[upstream]):
+        assert f"Config.{block}.max_errors has no effect" in client.exchange("PUT", path, body)[1][WARNING]
+
+
+@pytest.mark.parametrize("kind", ["api", "ingress", "mesh", "terminating"])
+def test_key_of_another_kind_of_gateway_causes_a_warning(client: Agent, kind: str) -> None:
+    for key, readers in (("envoy_gateway_trusted_hops", ("api", "ingress")), ("connect_timeout_ms", ("mesh", "terminating"))):
+        gateway = {"Kind": f"{kind}-gateway", "Name": kind, "Port": 1, "Proxy": {"Config": {key: 1}}}
+        warning = client.exchange("PUT", "/v1/agent/service/register", gateway)[1].get(WARNING, "")
+        assert (f"{key} has no effect" in warning) == (kind not in readers)
+
+
+@pytest.mark.parametrize(
+    "logs",
+    [{"Type": "syslog"}, {"Type": "file"}, {"Path": "/log"}, {"JSONFormat": "{}", "TextFormat": "a"}, {"TextFormat": "%A%"}],
+    ids=str,
+)
+def test_each_way_to_register_refuses_unusable_access_logs(client: Agent, logs: dict[str, str]) -> None:
+    ways = list_registrations("logging", AccessLogs={"Enabled": True, **logs})
+    like_agent = ways[2][1] | {"NodeMeta": {"consul-network-segment": ""}}
+    client.http("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.1"})
+    for path, body in (*ways, ("/v1/catalog/register", like_agent), ("/v1/catalog/register/bulk", [like_agent])):
+        status, _, text = client.status_of("PUT", path, body)
+        assert status in (400, 409), path
+        assert b"AccessLogs" in text
+
+
 def test_command_prints_each_warning_of_an_entry(client: Agent) -> None:
     entry = 'Kind = "proxy-defaults" Name = "global" FailoverPolicy { Mode = "order-by-locality" } Config { envoy_new = "x" }'
     result = run(client, "config", "write", "-", stdin=entry)

@@ -159,6 +159,19 @@ def test_unusable_format_is_refused(mesh: Mesh, fields: dict) -> None:
         set_logs(mesh, **fields)
 
 
+def test_registration_replaces_the_central_format_and_keys_in_any_spelling(mesh: Mesh) -> None:
+    logs, config = {"Enabled": True, "JSONFormat": '{"central": "a"}'}, {"bind_port": 81, "envoy_stats_flush_interval": "6s"}
+    mesh.write("proxy-defaults", "global", AccessLogs=logs, Config=config)
+    own = {"AccessLogs": {"TextFormat": "own line"}, "Config": {"BindPort": 82, "EnvoyStatsFlushInterval": "7s"}}
+    proxy = {"DestinationServiceName": "own", **own}
+    mesh.api("PUT", "agent/service/register", {"Kind": "connect-proxy", "Name": "own", "Port": 80, "Proxy": proxy})
+    (listener,) = read_listeners(mesh, "own")
+    bootstrap = subprocess.check_output(mesh.command("-proxy-id=own", "-bootstrap", TOKEN), text=True)
+    assert "own line" in str(listener)
+    assert listener["address"]["socketAddress"]["portValue"] == 82
+    assert '"stats_flush_interval": "7' in bootstrap
+
+
 def test_stored_invalid_format_only_turns_the_log_off(mesh: Mesh) -> None:
     file = mesh.agent.log_file.with_name("stored.hcl")
     file.write_text("""service { name = "stored"  kind = "connect-proxy"  port = 1

@@ -33,8 +33,10 @@ from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json, 
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
+from discovery.model.naming import get_key
 from discovery.model.records import AccessLogs, NodeService, Proxy
 from discovery.model.service_rules import GATEWAYS
+from discovery.model.support import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id
 
@@ -215,8 +217,8 @@ def _read_proxy(args: Arguments, client: Client, service: NodeService) -> Proxy:
 
 
 def _build_config(args: Arguments, service: NodeService, proxy: Proxy) -> Json:
-    """Return `Proxy.Config` with the flags."""
-    config = {name.lower(): value for name, value in (proxy.config or {}).items()}
+    """Return the keys of `Proxy.Config` for the bootstrap in their usual spelling, with the flags."""
+    config = {name: value for name in BOOTSTRAP_KEYS if (value := get_key(proxy.config or {}, name)) is not None}
     if port := args.number("envoy-ready-bind-port"):
         config["envoy_ready_bind_addr"] = join_host_port(args.text("envoy-ready-bind-address"), port)
     elif service.kind == INGRESS and service.port and args.text("gateway"):

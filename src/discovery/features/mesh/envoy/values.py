@@ -5,6 +5,7 @@ from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
 from discovery.model.duration import Duration
+from discovery.model.naming import get_key
 
 Json: TypeAlias = dict[str, Any]
 
@@ -61,7 +62,7 @@ def get_setting(config: object, name: str) -> Any:
         config = config[0]
     if not isinstance(config, Mapping):
         return None
-    found = next((value for key, value in config.items() if key.replace("_", "").lower() == name.replace("_", "")), None)
+    found = get_key(config, name)
     return get_setting(config, _OLDER_NAMES[name]) if found is None and name in _OLDER_NAMES else found
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery.model.identifiers import join_host_port
-from discovery.model.naming import match_names
+from discovery.model.naming import get_key
 
 LOOPBACK: Final = "127.0.0.1"
 ANY_HOST: Final = "0.0.0.0"
@@ -85,14 +85,14 @@ def parse_registration(service: Mapping[str, Any]) -> Settings:
 
 def _read_inbound(service: Mapping[str, Any]) -> Inbound:
     proxy = service["Proxy"]
-    config = match_names(proxy.get("Config") or {}, ("bind_address", "bind_port", "local_service_address"))
+    config = proxy.get("Config") or {}
     if service.get("SocketPath"):
         bind = Address(path=service["SocketPath"])
     else:
-        host = config.get("bind_address") or service.get("Address") or ANY_HOST
-        bind = Address(str(host), _parse_port(config.get("bind_port") or service.get("Port")))
-    if config.get("local_service_address"):
-        local = parse_address(str(config["local_service_address"]), LOOPBACK)
+        host = get_key(config, "bind_address") or service.get("Address") or ANY_HOST
+        bind = Address(str(host), _parse_port(get_key(config, "bind_port") or service.get("Port")))
+    if address := get_key(config, "local_service_address"):
+        local = parse_address(str(address), LOOPBACK)
     else:
         host = proxy.get("LocalServiceAddress") or LOOPBACK
         local = Address(host, proxy.get("LocalServicePort", 0), proxy.get("LocalServiceSocketPath", ""))
@@ -119,7 +119,7 @@ def _read_upstream(upstream: Mapping[str, Any]) -> Upstream:
 
 def _read_seconds(config: Mapping[str, Any], key: str) -> float:
     """Return a setting in milliseconds as seconds, or 0 if it is missing."""
-    text = str(match_names(config, [key]).get(key) or 0)
+    text = str(get_key(config, key) or 0)
     if not text.replace(".", "", 1).isdecimal():
         raise ValueError(f'invalid {key} "{text}": expected a number of milliseconds')
     return float(text) / 1000
