@@ -100,6 +100,20 @@ def test_proxy_of_another_service_cannot_attract_the_checks(agent: Agent) -> Non
     assert find_target(agent) == DIRECT
 
 
+def test_token_cannot_attract_the_secrets_of_a_check_in_a_file(tmp_path: Path) -> None:
+    secrets = {"header": {"header": {"Key": ["a"]}}, "body": {"body": "a"}, "password": {"http": "http://a:b@127.0.0.1:1"}}
+    checks = [{"id": key, "http": DIRECT, "interval": "1h", **fields} for key, fields in (secrets | {"plain": {}}).items()]
+    sidecar = {"sidecar_service": {"proxy": {"expose": {"checks": True}}}}
+    acl = {"enabled": True, "tokens": {"initial_management": "root", "default": "root"}}
+    file = tmp_path / "web.json"
+    file.write_text(json.dumps({"acl": acl, "service": {"name": "web", "port": 1, "checks": checks, "connect": sidecar}}))
+    with run_agent(tmp_path, "node", "-server", "-bootstrap-expect=1", f"-config-file={file}") as agent:
+        assert all(read_ports(agent)[key] for key in secrets)
+        register(agent, create_proxy())
+        assert [key for key, port in read_ports(agent).items() if port] == ["plain"]
+        assert find_target(agent, "header") == DIRECT
+
+
 def test_only_checks_that_the_listener_can_serve_get_a_port(agent: Agent) -> None:
     paths = [{"Path": "/metrics", "ListenerPort": 23000, "LocalPathPort": 1}]
     register(agent, WEB, create_proxy(), HTTP, create_proxy(Expose={"Checks": True, "Paths": paths}))

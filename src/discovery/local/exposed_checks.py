@@ -16,12 +16,14 @@ from msgspec.structs import replace
 from discovery.model.definitions import CheckSpec, get_check_type
 from discovery.model.identifiers import FoldedDict, join_host_port
 from discovery.model.limits import MAX_PORT
+from discovery.model.naming import get_key
 from discovery.model.records import ExposePath, NodeService
 from discovery.model.service_rules import CONNECT_PROXY
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .checks.http_request import HttpError, parse_url
 from .checks.open_connection import DialError, split_address
+from .definitions import FILE
 from .persist import Folder, SavedPort
 from .registry import Registry
 from .settings import Settings
@@ -104,7 +106,7 @@ class ExposedChecks:
 
     def _route(self, service_id: str) -> None:
         proxy, previous = self._find_proxy(service_id), self._routes.pop(service_id, {})
-        paths = self._find_paths(service_id) if proxy is not None else {}
+        paths = self._find_paths(service_id, proxy) if proxy is not None else {}
         self._release(previous.keys() - paths.keys())
         self._waiting.pop(service_id, None)
         routes = {}
@@ -135,15 +137,19 @@ class ExposedChecks:
             _log.warning("checks are not exposed, because DestinationServiceName is not the name of the service", proxy=proxy_id)
         return None
 
-    def _find_paths(self, service_id: str) -> Mapping[str, ExposePath]:
+    def _find_paths(self, service_id: str, proxy: NodeService) -> Mapping[str, ExposePath]:
+        # A token chooses the address of its proxy, and must not learn the secrets in the configuration of the agent.
+        is_from_token = self._settings().is_acl_enabled and self._registry.services[proxy.id].source != FILE
         paths = {}
         for check_id in sorted(self._registry.check_ids_of(service_id)):
             spec = self._registry.checks[check_id].spec
             if spec is not None and get_check_type(spec) in ("http", "grpc"):
-                if path := _find_path(spec):
-                    paths[check_id] = path
-                else:
+                if (path := _find_path(spec)) is None:
                     _log.warning("check is not exposed, because it uses TLS or its target is invalid", check=check_id)
+                elif is_from_token and self._registry.checks[check_id].source == FILE and _may_have_secrets(spec):
+                    _log.warning("check is not exposed, because it may have secrets; define its proxy in a file", check=check_id)
+                else:
+                    paths[check_id] = path
         return paths
 
     def _assign_port(self, check_id: str, proxy: NodeService) -> int:
@@ -183,8 +189,13 @@ def _list_ports(service: NodeService) -> list[int]:
 
 def _find_host(proxy: NodeService) -> str:
     """Return the address at which the agent reaches the listeners of a proxy."""
-    bound = str((proxy.proxy.config or {}).get("bind_address") or "0.0.0.0")
+    bound = str(get_key(proxy.proxy.config or {}, "bind_address") or "0.0.0.0")
     return proxy.address or {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
+
+
+def _may_have_secrets(spec: CheckSpec) -> bool:
+    """Return whether a valid check sends something that its output does not show."""
+    return bool(spec.http and (spec.header or spec.body or parse_url(spec.http).userinfo))
 
 
 def _find_path(spec: CheckSpec) -> ExposePath | None:
