@@ -55,10 +55,11 @@ class Connection:
         self.received = b""
         self.is_closed = False
         opened.sendall(HANDSHAKE)
+        opened.setblocking(False)
 
     def read(self) -> "Connection":
         with suppress(BlockingIOError):
-            data = self.socket.recv(1 << 16, socket.MSG_DONTWAIT)
+            data = self.socket.recv(1 << 16)
             self.received += data
             self.is_closed = not data
         return self

@@ -216,6 +216,8 @@ def test_statement_is_cancelled_after_the_configured_time(limited: SqlAgent) -> 
     with configured(limited, 'sql { statement_timeout = "200ms" }'), RawClient(limited) as client:
         client.log_in(limited.token)
         assert b"200ms" in client.exchange(encode(b"Q", "SHOW statement_timeout"))[b"D"]
+        # The default would cancel the statement too, after 30 s.
+        client.socket.settimeout(28)
         assert find_state(client.exchange(encode(b"Q", ENDLESS))) == "57014"
 
 
