@@ -237,7 +237,9 @@ def test_damage_on_a_full_disk_is_named_with_the_space_for_its_repair(tmp_path: 
         flip_in(victim.data_dir / "raft", value_of(0))
         disk_of(victim).fill()
         assert victim.start().wait() == 1
-        found = re.search(r"raft\.db-wal is damaged: .* needs up to (\d+) MiB of free space .*No space left", victim.log())
+        # If the changed page is in each later frame too, only the count of writes shows the damage.
+        damage = r"(?:raft\.db-wal is damaged:|because the write-ahead log was damaged,)"
+        found = re.search(rf"{damage} .* needs up to (\d+) MiB of free space .*No space left", victim.log())
         assert found is not None, victim.log()[-500:]
         disk_of(victim).fill(int(found[1]) << 20)
         victim.start().wait_for_value("k00", value_of(0))
