@@ -101,7 +101,11 @@ def test_proxy_of_another_service_cannot_attract_the_checks(agent: Agent) -> Non
 
 
 def test_token_cannot_attract_the_secrets_of_a_check_in_a_file(tmp_path: Path) -> None:
-    secrets = {"header": {"header": {"Key": ["a"]}}, "body": {"body": "a"}, "password": {"http": "http://a:b@127.0.0.1:1"}}
+    secrets: dict[str, dict[str, Any]] = {
+        "header": {"header": {"Key": ["a"]}},
+        "body": {"body": "a"},
+        "password": {"http": "http://a:b@127.0.0.1:1"},
+    }
     checks = [{"id": key, "http": DIRECT, "interval": "1h", **fields} for key, fields in (secrets | {"plain": {}}).items()]
     sidecar = {"sidecar_service": {"proxy": {"expose": {"checks": True}}}}
     acl = {"enabled": True, "tokens": {"initial_management": "root", "default": "root"}}
