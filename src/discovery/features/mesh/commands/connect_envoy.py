@@ -27,9 +27,9 @@ from discovery.config.templates import expand_addresses
 from discovery.features.mesh.envoy.access_logs import build_access_log, build_file_log
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.features.mesh.envoy.inputs import INGRESS, MESH_GATEWAY
-from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusals
 from discovery.features.mesh.envoy.tls import build_tls_socket
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json, is_ip_address
+from discovery.features.mesh.support import find_kind_refusal, find_refusals
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port

@@ -8,7 +8,7 @@ from functools import cache, partial
 
 from discovery.acl.permissions import SERVICE, Access
 from discovery.features.mesh import schema
-from discovery.features.mesh.envoy.support import find_overrides, find_refusals
+from discovery.features.mesh.support import find_overrides, find_refusals
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.records import NodeService

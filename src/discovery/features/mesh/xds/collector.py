@@ -35,11 +35,11 @@ from discovery.features.mesh.envoy.inputs import (
 )
 from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
-from discovery.features.mesh.envoy.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
 from discovery.features.mesh.state.entry_limits import measure_entry, measure_sources
+from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD, ResolverSubset
 from discovery.model.discovery_chain import ChainTarget

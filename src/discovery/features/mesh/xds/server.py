@@ -18,7 +18,7 @@ from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, CheckPaths, Resources
-from discovery.features.mesh.envoy.support import find_kind_refusal
+from discovery.features.mesh.support import find_kind_refusal
 from discovery.local.services import LocalState
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import NodeService

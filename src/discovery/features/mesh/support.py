@@ -1,24 +1,23 @@
 """What the settings that are not implemented (`model/support.py`) mean for one proxy."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import msgspec
 
+from discovery.model.naming import get_key
 from discovery.model.records import Proxy
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
 from discovery.model.support import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 from discovery.state.config_entries import SERVICE_DEFAULTS
-
-from .inputs import SIDECAR
-from .values import Json, get_setting
 
 
 def find_kind_refusal(kind: str) -> str:
     """Return why Envoy cannot run a service of this kind, or an empty text if it can."""
-    return "" if kind == SIDECAR or kind in GATEWAYS else "the service is not a proxy, use the ID of its sidecar"
+    return "" if kind == CONNECT_PROXY or kind in GATEWAYS else "the service is not a proxy, use the ID of its sidecar"
 
 
-def find_refusals(proxy: Proxy, defaults: Json) -> list[str]:
+def find_refusals(proxy: Proxy, defaults: Mapping[str, Any]) -> list[str]:
     """Return the reasons why a proxy must pass no traffic: without these settings, it would protect less than requested.
 
     `proxy` includes the central configuration. `defaults` is the entry of its service, whose `RateLimits` are not merged.
@@ -27,9 +26,9 @@ def find_refusals(proxy: Proxy, defaults: Json) -> list[str]:
     return [f"{field} is not supported, remove it" for field, gap in findings if gap.effect is Effect.CLOSES_PROXY]
 
 
-def find_overrides(config: Json | None) -> Iterator[str]:
+def find_overrides(config: Mapping[str, Any] | None) -> Iterator[str]:
     """Yield an error for each setting of an upstream that replaces its listener or cluster."""
-    return (f"{name} is not supported, remove it" for name in RAW_OVERRIDES if get_setting(config, name))
+    return (f"{name} is not supported, remove it" for name in RAW_OVERRIDES if get_key(config or {}, name))
 
 
 def find_ignored_settings(proxy: Proxy) -> list[str]:
