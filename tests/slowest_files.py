@@ -7,7 +7,7 @@ import pytest
 from xdist.scheduler import LoadFileScheduling
 
 _BROWSER_TESTS: Final = "tests/features/ui/"
-_FLEET_TESTS: Final = "tests/health_model/test_fleets.py"
+_FLEET_TESTS: Final = "tests/simulation/fleet/test_fleets.py"
 _BIT_TESTS: Final = "tests/storage/test_salvage.py::test_no_bit_of_the_page_structure"
 _RELEASE_TESTS: Final = "tests/release/"
 _FIRST: Final = (

@@ -1,1 +1,1 @@
-"""Simulation of a Raft cluster in one thread and from one seed: real Raft cores, simulated network, disks, clocks and crashes."""
+"""Simulations that search from a seed: of Raft alone (`raft`), and of fleets of whole agents (`fleet`)."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from discovery.raft.messages import Entry, SnapshotMeta
 from discovery.storage.log import LogStore, StoredLog
-from tests.simulation.disk import Append, Disk, tear
+from tests.simulation.raft.disk import Append, Disk, tear
 
 SECTOR = 512
 WAL_HEADER = 32

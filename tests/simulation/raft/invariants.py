@@ -21,7 +21,7 @@ from discovery.raft.messages import (
 from discovery.raft.quorum import majority
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.raft.node import Node
 
 
 class Violation(AssertionError):

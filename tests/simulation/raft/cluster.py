@@ -21,17 +21,17 @@ from discovery.model.identifiers import ServerId
 from discovery.raft.core import Role
 from discovery.raft.messages import Configuration, EntryKind, Server, decode_configuration
 from discovery.raft.quorum import majority
-from tests.simulation.attacker import Attacker
-from tests.simulation.client import REFUSED, Client
-from tests.simulation.disk import Disk, FramedDisk
-from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.linearizability import Operation, SearchExhausted, is_linearizable, stale_read
-from tests.simulation.machine import ReadValue
-from tests.simulation.mutants import Mutant
-from tests.simulation.nemesis import Nemesis
-from tests.simulation.network import Network
-from tests.simulation.node import Node, address_of
-from tests.simulation.stored_disk import StoredDisk
+from tests.simulation.raft.attacker import Attacker
+from tests.simulation.raft.client import REFUSED, Client
+from tests.simulation.raft.disk import Disk, FramedDisk
+from tests.simulation.raft.invariants import Invariants, Violation
+from tests.simulation.raft.machine import ReadValue
+from tests.simulation.raft.mutants import Mutant
+from tests.simulation.raft.nemesis import Nemesis
+from tests.simulation.raft.network import Network
+from tests.simulation.raft.node import Node, address_of
+from tests.simulation.raft.stored_disk import StoredDisk
 
 from .fault_plan import FaultPlan
 

@@ -40,7 +40,7 @@ from discovery.raft.messages import (
 )
 from discovery.raft.progress import Progress
 from discovery.raft.quorum import reached_by_majority
-from tests.simulation.machine import Machine
+from tests.simulation.raft.machine import Machine
 
 if TYPE_CHECKING:
     from .fault_plan import FaultPlan

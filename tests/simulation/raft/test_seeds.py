@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.__main__ import simulate
-from tests.simulation.mutants import MUTANTS
+from tests.simulation.raft.__main__ import simulate
+from tests.simulation.raft.mutants import MUTANTS
 
 from .cluster import SimulatedCluster, SimulationFailed
 
@@ -94,10 +94,10 @@ def test_almost_every_history_is_decided(runs: list[Run]) -> None:
 def test_seed_repeats_the_same_run_in_any_process() -> None:
     """The result does not depend on the order of sets or on the system clock."""
     program = (
-        "from tests.simulation.cluster import SimulatedCluster; c = SimulatedCluster(7, 3000);"
+        "from tests.simulation.raft.cluster import SimulatedCluster; c = SimulatedCluster(7, 3000);"
         " c.run(); print(c.trace_hash, c.step, c.time)"
     )
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     outcomes = {
         subprocess.run(
             [sys.executable, "-c", program],

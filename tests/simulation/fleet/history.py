@@ -140,7 +140,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
                 _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
             result.seconds = fleet.now() - START_SECONDS
     except Exception as error:
-        frame = [each for each in traceback.extract_tb(error.__traceback__) if "health_model" in each.filename][-1]
+        frame = [each for each in traceback.extract_tb(error.__traceback__) if "simulation/fleet" in each.filename][-1]
         result.place = f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})"
         result.failure = str(error) if isinstance(error, AssertionError) else traceback.format_exc()
     return result

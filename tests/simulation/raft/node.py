@@ -37,9 +37,9 @@ from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.storage.recovery import recover
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
 from tests.schema import SCHEMA, decode_block
-from tests.simulation.client import REFUSED
-from tests.simulation.disk import Disk
-from tests.simulation.machine import Machine
+from tests.simulation.raft.client import REFUSED
+from tests.simulation.raft.disk import Disk
+from tests.simulation.raft.machine import Machine
 
 if TYPE_CHECKING:
     from .cluster import SimulatedCluster

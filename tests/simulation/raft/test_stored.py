@@ -8,7 +8,7 @@ import pytest
 
 from discovery.raft.messages import Entry, HardState
 from discovery.storage.log import LogStore
-from tests.simulation.__main__ import simulate_stored
+from tests.simulation.raft.__main__ import simulate_stored
 
 STEPS = 2500
 

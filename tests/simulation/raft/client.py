@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 from discovery.model import commands as c
 from discovery.raft.core import Role
 from tests.simulation.linearizability import Operation
-from tests.simulation.machine import ReadValue
+from tests.simulation.raft.machine import ReadValue
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.raft.node import Node
 
     from .cluster import SimulatedCluster
 

@@ -14,7 +14,7 @@ from discovery.transport.raft.hello import FORMAT, Hello
 from tests.raft.forged_messages import forge, number
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.raft.node import Node
 
     from .cluster import SimulatedCluster
 

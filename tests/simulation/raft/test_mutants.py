@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.mutants import MUTANTS, Mutant
+from tests.simulation.raft.mutants import MUTANTS, Mutant
 
 from .cluster import SimulatedCluster, SimulationFailed
 

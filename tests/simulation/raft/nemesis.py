@@ -11,7 +11,7 @@ from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Role
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Node
+    from tests.simulation.raft.node import Node
 
     from .cluster import SimulatedCluster
 

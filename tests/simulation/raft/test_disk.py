@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from tests.simulation.disk import FramedDisk
+from tests.simulation.raft.disk import FramedDisk
 
 
 def entry(index: int, term: int, data: bytes = b"data that fills some sectors of a disk") -> Entry:
