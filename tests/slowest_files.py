@@ -13,6 +13,7 @@ _RELEASE_TESTS: Final = "tests/release/"
 _FIRST: Final = (
     _RELEASE_TESTS,
     _BROWSER_TESTS,
+    "tests/simulation/fleet/test_answers.py",
     _FLEET_TESTS,
     "tests/docs/",
     "tests/features/etcd/kubernetes/",

@@ -16,6 +16,7 @@ from .history import (
     FIRST_UNAPPLIED_SEED,
     Result,
     list_kinds,
+    list_situations,
     parse_steps,
     reduce,
     simulate,
@@ -52,6 +53,8 @@ def main() -> int:
     for title, is_fault in (("faults", True), ("operations", False)):
         names = [name for name, kind in list_kinds(arguments.seed).items() if kind.is_fault == is_fault]
         print(f"{title}:", ", ".join(f"{name} {counts[name]}" for name in names))
+    checked = sum((each.checked for each in results), Counter[str]())
+    print("checked:", ", ".join(f"{situation} {checked[situation]}" for situation in list_situations(arguments.seed)))
     return 1 if failed else 0
 
 

@@ -7,6 +7,7 @@ import math
 import random
 import signal
 import uuid
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -102,8 +103,20 @@ class Fault:
 class Part:
     """Steps and checks for one subject, with their model. `history.py` lists the parts. A check raises `AssertionError`."""
 
+    situations: tuple[str, ...] = ()
+    """Situations in which this part has something to check, such as "read beside a change of leader".
+
+    A check that never meets its situation passes without proving anything. So `count` records them, and `test_answers.py` fails
+    if the seeds of CI together miss one.
+    """
+
     def __init__(self, fleet: "Fleet") -> None:
         self.fleet = fleet
+
+    def count(self, situation: str, number: int = 1) -> None:
+        """Record that a check has met one of `situations`."""
+        assert situation in self.situations, f"add {situation!r} to {type(self).__name__}.situations"
+        self.fleet.checked[situation] += number
 
     def configure(self, machine: Machine) -> None:
         """Add to `config` of a new machine."""
@@ -204,6 +217,7 @@ class Fleet:
         self.changed_at = 0.0
         """Time at which a watcher last saw a change."""
         self.trace: list[str] = []
+        self.checked: Counter[str] = Counter()
 
     def find_part(self, kind: type[P]) -> P:
         return next(part for part in self.parts if isinstance(part, kind))

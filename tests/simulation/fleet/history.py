@@ -49,6 +49,8 @@ FIRST_UNAPPLIED_SEED: Final = 4_000_000
 REVOCATION_PARTS: Final = (Operators, Faults, Management)
 FIRST_REVOCATION_SEED: Final = 5_000_000
 """The fleets of this seed and all later ones have one datacenter, and revoke the configured management token."""
+CI_SEEDS: Final = range(6)
+"""Seeds with one datacenter that each run of the suite has."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
@@ -75,6 +77,8 @@ class Result:
     seed: int
     steps: list[Step] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
+    checked: Counter[str] = field(default_factory=Counter)
+    """How often the checks have met each of the `situations` of the parts."""
     seconds: float = 0.0
     trace: list[str] = field(default_factory=list)
     failure: str = ""
@@ -106,6 +110,10 @@ def list_parts(seed: int) -> tuple[type[Part], ...]:
     return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
 
 
+def list_situations(seed: int) -> list[str]:
+    return [situation for part in list_parts(seed) for situation in part.situations]
+
+
 def list_kinds(seed: int) -> dict[str, Kind]:
     parts = [part.__name__ for part in list_parts(seed)]
     return {name: kind for name, kind in sorted(KINDS.items()) if kind.part in parts or name == "settle"}
@@ -134,7 +142,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
         with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
             create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
-            fleet.has_range, result.trace = seed % 2 == 0, fleet.trace
+            fleet.has_range, result.trace, result.checked = seed % 2 == 0, fleet.trace, fleet.checked
             fleet.parts = [part(fleet) for part in list_parts(seed)]
             with fleet.running():
                 _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)

@@ -5,6 +5,7 @@ import warnings
 import pytest
 
 from .history import (
+    CI_SEEDS,
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
@@ -27,7 +28,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
 @pytest.mark.parametrize(
     "seed",
     [
-        *list_seeds(0, 6, 54),
+        *list_seeds(len(CI_SEEDS), 0, 54),
         *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
