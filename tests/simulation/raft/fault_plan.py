@@ -25,6 +25,7 @@ FAULT_KINDS = (
     "full-disk",
     "clock-jump",
     "lost-log",
+    "depose",
 )
 
 MAX_SLOWNESS = 1 / 3

@@ -191,6 +191,13 @@ def vote_for_any_log(self: Raft, message: RequestVote) -> None:
     _on_request_vote(self, msgspec.structs.replace(message, last_index=1 << 40, last_term=1 << 40))
 
 
+def vote_for_longer_log(self: Raft, message: RequestVote) -> None:
+    """Compare the lengths of the logs first, and their terms only if the lengths are equal."""
+    if message.last_index != self.last_index:
+        message = msgspec.structs.replace(message, last_term=self.last_term)
+    _on_request_vote(self, message)
+
+
 def vote_for_everyone(self: Raft, message: RequestVote) -> None:
     if not message.pre_vote:
         self.vote, self.leader_id = "", None
@@ -310,6 +317,7 @@ MUTANTS = [
     Mutant("every append truncates", {(RaftLog, "find_first_conflict"): lambda self, entries: 0}),
     Mutant("replaced entry counted as persisted", {(RaftLog, "_truncate"): persist_replaced_entries}, REWRITES),
     Mutant("vote for a shorter log", {VOTE: vote_for_any_log}),
+    Mutant("vote compares lengths before terms", {VOTE: vote_for_longer_log}),
     Mutant("second vote in a term", {VOTE: vote_for_everyone}),
     Mutant("vote of a server that has lost its log", {VOTE: vote_during_rebuild}, LOST_LOGS),
     Mutant("rebuild forgotten in a restart", plan_overrides=LOST_LOGS, loses_rebuild=True),

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from discovery.model import commands as c
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Role
@@ -20,6 +21,8 @@ MAX_SKEW_WITH_FALSE_REPORTS = 0.1
 
 Clock rates between 0.9 and 1.1 differ by a factor of up to 1.22. `DEAD_LEADER_GRACE_LEASES` allows for this.
 """
+_STRANDED_ENTRIES = 12
+"""Writes that a deposed leader takes. Its successor appends fewer entries before it is isolated."""
 
 
 class Nemesis:
@@ -40,6 +43,7 @@ class Nemesis:
             "full-disk": [self._fill_disk],
             "clock-jump": [self._advance_clock],
             "lost-log": [self._lose_log, self._lose_log],
+            "depose": [self._depose_leader],
         }
         self._choices = [action for kind in cluster.plan.faults for action in kinds[kind]]
 
@@ -116,6 +120,36 @@ class Nemesis:
             self._maybe_heal()
             self._cluster.network.cut([node.name], self._cluster.nodes)
             self._cluster.network.cut(self._cluster.nodes, [node.name])
+
+    def _depose_leader(self) -> None:
+        """Isolate a leader while it takes many writes, so that its log is longer than that of its successor, but older.
+
+        Then isolate the successor instead. In the next election, the terms of the logs must count more than their lengths.
+        """
+        cluster = self._cluster
+        if leaders := self._leaders():
+            old = max(leaders, key=lambda node: node.raft.term)
+            self._record("deposed leader", old.name)
+            self._isolate_only(old)
+            for number in range(_STRANDED_ENTRIES):
+                write = partial(old.propose, c.KV("set", "stranded", b""), lambda result: None)
+                old.schedule(number * (cluster.plan.batch_delay + 0.001), write)
+            cluster.schedule_after(0.1, partial(self._isolate_successor, old.raft.term, cluster.time + 5))
+
+    def _isolate_successor(self, term: int, deadline: float) -> None:
+        """Wait until a leader after `term` has committed an entry, and isolate it."""
+        if self._cluster.fault_free or self._cluster.time > deadline:
+            return
+        if successors := [node for node in self._leaders() if node.raft.term > term and node.raft.has_committed_in_term()]:
+            self._record("deposed successor", successors[0].name)
+            self._isolate_only(successors[0])
+        else:
+            self._cluster.schedule_after(0.1, partial(self._isolate_successor, term, deadline))
+
+    def _isolate_only(self, node: Node) -> None:
+        self._cluster.network.heal()
+        self._cluster.network.cut([node.name], self._cluster.nodes)
+        self._cluster.network.cut(self._cluster.nodes, [node.name])
 
     def _block_one_way(self) -> None:
         """Block all messages from or to a server, or only those between it and one other server."""

@@ -32,6 +32,7 @@ REQUIRED_EVENTS = (
     "crash",
     "dead leaders reported",
     "delete done",
+    "deposed successor",
     "elections",
     "entries kept for a follower",
     "entries read for a follower",
