@@ -3,7 +3,7 @@
 import shutil
 import subprocess
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import pytest
 
@@ -15,6 +15,11 @@ class Bounds(NamedTuple):
     terms: int
     entries: int
     losses: int
+
+
+SMALL: Final = Bounds(3, 2, 3, 1)
+LARGE: Final = (Bounds(3, 3, 3, 2), Bounds(4, 2, 3, 1), Bounds(4, 3, 2, 1), Bounds(5, 2, 2, 1))
+"""Each of these takes up to three minutes of processor time."""
 
 
 def search(folder: Path, bounds: Bounds, rule: str) -> str:
@@ -30,7 +35,7 @@ def search(folder: Path, bounds: Bounds, rule: str) -> str:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "bounds",
-    [Bounds(3, 2, 3, 1), *(pytest.param(each, marks=pytest.mark.long) for each in (Bounds(3, 3, 3, 2), Bounds(4, 2, 3, 1)))],
+    [SMALL, *(pytest.param(each, marks=pytest.mark.long) for each in LARGE)],
     ids=str,
 )
 def test_rebuilds_lose_no_write_and_elect_no_second_leader(tmp_path: Path, bounds: Bounds) -> None:
@@ -42,5 +47,5 @@ def test_rebuilds_lose_no_write_and_elect_no_second_leader(tmp_path: Path, bound
 
 @pytest.mark.parametrize("rule", ["NO_RULE", "NO_COMMIT"])
 def test_weaker_rule_loses_a_write(tmp_path: Path, rule: str) -> None:
-    report = search(tmp_path, Bounds(3, 2, 3, 1), rule)
+    report = search(tmp_path, SMALL, rule)
     assert "leader[u].log[leader[i].commit]==i" in report.partition("assertion violated")[2].partition("\n")[0], report
