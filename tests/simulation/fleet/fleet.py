@@ -6,17 +6,25 @@ import json
 import math
 import random
 import signal
+import socket
 import uuid
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from dnslib import EDNS0, DNSRecord
+
+from tests.cluster.agents import DNS_PORT, Agent
 from tests.cluster.virtual_agents import VirtualBackEnd
 from tests.cluster.virtual_time import VirtualTimeLoop
 from tests.transport.certificates import Authority
+
+from .connections import NO_RESPONSE as NO_RESPONSE
+from .connections import REFUSED as REFUSED
+from .connections import Connections, Style
+from .connections import Response as Response
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Part")
@@ -29,30 +37,20 @@ _POLICIES: Final = {
     "agent": 'node_prefix "" { policy = "write" } service_prefix "" { policy = "read" }',
     "register": 'node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }',
 }
-REFUSED: Final = -1
-"""Status of a request that has certainly not arrived."""
-NO_RESPONSE: Final = 0
+_UDP_BYTES: Final = 32768
 REQUEST_SECONDS: Final = 10.0
 _PROMOTION_SECONDS: Final = 5.0
 """Time in which a new server is certainly not promoted."""
 
 
-class Response(NamedTuple):
-    status: int
-    body: bytes = b""
-    state_index: int = 0
-
-    def json(self) -> Any:
-        return json.loads(self.body or "null")
-
-
 class Machine(Agent):
     """Agent with a configuration file, which each start and `write_config` fill from `config`."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, style: Style) -> None:
         self._file = folder / f"{name}.json"
         super().__init__(folder, name, f"-config-file={self._file}")
         self.config: dict[str, Any] = {}
+        self.connections = Connections(self.address, style)
 
     def __repr__(self) -> str:
         return self.name
@@ -73,19 +71,22 @@ class Machine(Agent):
     ) -> Response:
         """Send an HTTP request. The status may be `REFUSED` or `NO_RESPONSE`."""
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
-        request = f"{method} {path} HTTP/1.0\r\nX-Consul-Token: {token}\r\nContent-Length: {len(data)}\r\n\r\n"
+        return await self.connections.send(method, path, data, token, timeout)
+
+    async def resolve(self, name: str, kind: str, *, timeout: float = REQUEST_SECONDS) -> DNSRecord | None:
+        """Ask DNS over UDP, with a buffer for all instances. Return None without a response."""
+        question, loop = DNSRecord.question(name, kind), asyncio.get_running_loop()
+        question.header.id = 1
+        question.add_ar(EDNS0(udp_len=_UDP_BYTES))
         try:
-            async with asyncio.timeout(timeout):
-                reader, writer = await asyncio.open_connection(self.address, HTTP_PORT)
-                with contextlib.closing(writer):
-                    writer.write(request.encode() + data)
-                    head, _, content = (await reader.read()).partition(b"\r\n\r\n")
-        except OSError as error:
-            return Response(REFUSED if isinstance(error, ConnectionRefusedError) else NO_RESPONSE)
-        headers = dict(line.partition(b": ")[::2] for line in head.lower().split(b"\r\n"))
-        if not head or len(content) < int(headers.get(b"content-length", 0)):
-            return Response(NO_RESPONSE)
-        return Response(int(head.split()[1]), content, int(headers.get(b"x-consul-index", 0)))
+            with socket.socket(type=socket.SOCK_DGRAM) as connection:
+                connection.setblocking(False)
+                connection.connect((self.address, DNS_PORT))
+                connection.send(question.pack())
+                async with asyncio.timeout(timeout):
+                    return DNSRecord.parse(await loop.sock_recv(connection, _UDP_BYTES))
+        except OSError:
+            return None
 
 
 @dataclass(eq=False)
@@ -201,6 +202,7 @@ class Fleet:
         self.parts: list[Part] = []
         self.machines: list[Machine] = []
         self.retired: list[Machine] = []
+        self.style = Style.REUSING
         self.has_range = False
         self.prefixes = ["main/"]
         """Prefixes of the keys in use, one for each Raft group."""
@@ -243,7 +245,7 @@ class Fleet:
         return str(uuid.UUID(int=self._rng.getrandbits(128), version=4))
 
     def add_machine(self, *, is_server: bool, datacenter: str = "dc1") -> Machine:
-        machine = Machine(self._folder, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}")
+        machine = Machine(self._folder, f"{'s' if is_server else 'c'}{len(self.machines) + len(self.retired) + 1}", self.style)
         machine.config = {
             "datacenter": datacenter,
             "node_id": self.create_id(),
@@ -303,6 +305,8 @@ class Fleet:
         finally:
             for part in self.parts:
                 part.close()
+            for machine in (*self.machines, *self.retired):
+                machine.connections.close()
             self._users.kill()
             for machine in self.machines:
                 machine.kill()

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
+from .connections import Style
 from .copies import Copies
 from .datacenters import Datacenters, Federation
 from .disks import Disks
@@ -53,6 +54,7 @@ CI_SEEDS: Final = range(6)
 """Seeds with one datacenter that each run of the suite has."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
+_STYLES: Final = (Style.REUSING, Style.REUSING, Style.SINGLE, Style.REUSING, Style.OLD, Style.REUSING, Style.SINGLE)
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
 _MEMORY_FOLDER: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Place for the data directories. On a disk, fsync would take most of the time."""
@@ -143,6 +145,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
             create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
             fleet.has_range, result.trace, result.checked = seed % 2 == 0, fleet.trace, fleet.checked
+            fleet.style = _STYLES[seed % len(_STYLES)]
             fleet.parts = [part(fleet) for part in list_parts(seed)]
             with fleet.running():
                 _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
