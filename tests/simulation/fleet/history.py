@@ -28,13 +28,14 @@ from .ranges import Ranges
 from .recorders import Recorders
 from .rights import Rights
 from .services import Services
+from .sessions import Sessions
 from .steps import KINDS, Kind
 from .tokens import Tokens
 from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers, Recorders)
+PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers, Recorders, Sessions)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""

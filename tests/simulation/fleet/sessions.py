@@ -1,0 +1,505 @@
+"""Workers that contend for locks through their own agents during all faults, as Consul's lock clients do.
+
+The workers only record their calls. When the fleet settles, these give each session an earliest and a latest time for its end.
+The end is then one more operation in the history of its lock, which must be linearizable with all results, values, lock indexes
+and lock-delays. Each period between two calls of `settle` has new keys and sessions. A restore ends the checks of its period.
+"""
+
+import asyncio
+import base64
+import math
+import random
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from tests.cluster.virtual_agents import list_children
+from tests.simulation.linearizability import is_linearizable
+
+from .fleet import NO_RESPONSE, REFUSED, Fleet, Machine, Part, Response
+from .operators import FAILOVER_SECONDS, QUIET_SECONDS, Operators
+from .steps import fault
+
+_NAME: Final = "worker"
+"""Name of the sessions and services of the workers."""
+_WORKERS: Final = 4
+_TTL_FACTOR: Final = 2
+"""As in Consul, a session expires after twice its TTL."""
+_CHECK_TTL_SECONDS: Final = 3
+_REQUEST_SECONDS: Final = 4.0
+_LATE_SECONDS: Final = 1.0
+"""Time by which an expiry, a release in a range or the end of a lock-delay may be late without a fault."""
+_TICK_SECONDS: Final = 1e-8
+"""Added to the time for each `tick`, to order the calls of one moment."""
+_ROUNDING_SECONDS: Final = 0.01
+_INSTALLED: Final = "receiving snapshot"
+_UNKNOWN: Final = Response(NO_RESPONSE)
+
+
+@dataclass(eq=False)
+class _Call:
+    """Request of a worker. `is_calm` says that there was no fault until its response, and `tick` is that of the response."""
+
+    kind: str
+    called: float
+    value: str
+    returned: float = math.inf
+    tick: int = 0
+    is_calm: bool = False
+    response: Response = _UNKNOWN
+
+    @property
+    def is_ok(self) -> bool:
+        return self.response.status == 200
+
+    @property
+    def misses_session(self) -> bool:
+        return (self.kind, self.response.status) == ("renew", 404) or b"invalid session" in self.response.body
+
+
+@dataclass(eq=False)
+class _Session:
+    """A `ttl` of 0 never expires. `service` is the ID of a service whose TTL check the session has, or empty."""
+
+    machine: Machine
+    key: str
+    ttl: int
+    delay: int
+    behavior: str
+    has_serf_check: bool
+    service: str
+    id: str = ""
+    create_index: int = 0
+    calls: list[_Call] = field(default_factory=list, repr=False)
+    earliest_end: float = 0.0
+    latest_end: float = math.inf
+
+    def list_calls(self, *kinds: str) -> list[_Call]:
+        return [call for call in self.calls if call.kind in kinds and call.response.status != REFUSED]
+
+    def find_expiry(self, seconds: float, *kinds: str) -> float:
+        """Return the first time at which a timer may have expired that the calls of these kinds start again."""
+        first, *others = self.list_calls(*kinds)
+        expiry = first.called + seconds
+        for call in others:
+            # A session that has expired cannot be renewed, but a check can pass again.
+            if call.is_ok and (call.kind == "renew" or call.returned < expiry):
+                expiry = call.called + seconds
+        return expiry
+
+
+class _Lock(NamedTuple):
+    """State of a key. `index` is 0 if it does not exist. `lost_by` is the last session that has ended while it was the holder."""
+
+    holder: str = ""
+    index: int = 0
+    value: str = ""
+    lost_by: _Session | None = None
+
+
+@dataclass
+class _Operation:
+    """`kind` is acquire, release, read or end. `result` is None if it is unknown."""
+
+    kind: str
+    called: float
+    returned: float
+    session: _Session | None = None
+    value: str = ""
+    result: object = None
+    is_calm: bool = False
+    may_skip_delay: bool = False
+
+    @property
+    def known(self) -> bool:
+        return self.returned < math.inf
+
+    def __repr__(self) -> str:
+        session = self.session.id[:8] if self.session else ""
+        return f"\n{self.called:.3f} to {self.returned:.3f} {self.kind} {session} {self.value} {self.result}"
+
+    def apply(self, lock: _Lock) -> tuple[bool, Hashable]:
+        """Return whether the result is possible, and the state afterwards. Without a result, only an effect counts."""
+        if self.session is None:
+            return self.result == lock[:3], lock
+        is_holder, lost_by = lock.holder == self.session.id, lock.lost_by
+        if self.kind == "end":
+            freed = _Lock() if self.session.behavior == "delete" else lock
+            return is_holder or self.known, freed._replace(holder="", lost_by=self.session) if is_holder else lock
+        if self.kind == "release":
+            released = lock._replace(holder="", value=self.value)
+            return is_holder == (self.result is not False), released if is_holder else lock
+        is_taken = bool(lock.holder) and not is_holder
+        if self.result is False:
+            # A server starts a delay when it applies the end of the session. After a fault, that may be much later.
+            delay_ends = lost_by.latest_end + lost_by.delay + 2 * _LATE_SECONDS if lost_by else -math.inf
+            return is_taken or self.called < delay_ends or (lost_by is not None and not self.is_calm), lock
+        is_early = lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay and not self.may_skip_delay
+        return not is_taken and not is_early, _Lock(self.session.id, lock.index + (not is_holder), self.value, lost_by)
+
+
+def _decode(response: Response) -> tuple[str, int, str]:
+    if response.status == 404:
+        return _Lock()[:3]
+    (entry,) = response.json()
+    return entry.get("Session", ""), entry["LockIndex"], base64.b64decode(entry["Value"] or "").decode()
+
+
+class Sessions(Part):
+    situations = (
+        "session expired",
+        "session ended by its check",
+        "TTL check expired",
+        "session ended with its failed node",
+        "session outlived another one of its node",
+        "session renewed for longer than its TTL",
+        "cut-off holder lost its session",
+        "lock refused",
+        "lock taken after a lock-delay",
+        "lock in a range taken after a lock-delay",
+        "lock-delay across a change of leader",
+        "key deleted with its session",
+    )
+
+    def __init__(self, fleet: Fleet) -> None:
+        super().__init__(fleet)
+        self._workers: list[asyncio.Task[None]] = []
+        self._is_working = False
+        self._begin_period()
+
+    def _begin_period(self) -> None:
+        self._sessions: list[_Session] = []
+        self._reads: dict[str, list[_Call]] = {}
+        self._calls: list[_Call] = []
+        self._starts: dict[Machine, float] = {}
+        """Time of the first start of each agent in this period."""
+        self._transfers: list[float] = []
+        self._restored: float = math.inf
+        """`tick` before the first restore."""
+        self._replicas = self._describe_replicas()
+
+    def _describe_replicas(self) -> tuple[int, list[object]]:
+        """Return the number of received snapshots, and the range processes."""
+        snapshots = sum(machine.log().count(_INSTALLED) for machine in (*self.fleet.machines, *self.fleet.retired))
+        return snapshots, [child for server in self.fleet.servers for child in list_children(server)]
+
+    def configure(self, machine: Machine) -> None:
+        if machine.is_server:
+            machine.config["session_ttl_min"] = "1s"
+
+    def before_start(self, machine: Machine) -> None:
+        self._starts.setdefault(machine, self.fleet.now())
+
+    def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
+        self._restored = min(self._restored, called)
+
+    # --- Workers -----------------------------------------------------------------------------------------------------
+
+    def after_step(self) -> None:
+        if self._is_working:
+            return
+        fleet, self._is_working = self.fleet, True
+        rng = random.Random(f"{fleet.machines[0].config['node_id']} {fleet.now()}")
+        self._reads = {f"{prefix}contended{fleet.tick()}": [] for prefix in fleet.prefixes[:2]}
+        keys, shared = list(self._reads), rng.choice(fleet.machines)
+        homes = [shared, shared, *rng.sample(fleet.machines, _WORKERS - 2)]
+        self._workers = [
+            fleet.spawn(self._work(random.Random(rng.random()), home, keys[number % len(keys)]))
+            for number, home in enumerate(homes)
+        ]
+        self._workers.append(fleet.spawn(self._observe(rng)))
+
+    def _read_clock(self) -> float:
+        return self.fleet.now() + self.fleet.tick() * _TICK_SECONDS
+
+    async def _send(self, machine: Machine, kind: str, path: str, body: object = None) -> _Call:
+        call = _Call(kind, self._read_clock(), body.decode() if isinstance(body, bytes) else "")
+        self._calls.append(call)
+        method = "GET" if kind in ("read", "list", "info") else "PUT"
+        call.response = await machine.send(method, f"/v1/{path}", body, timeout=_REQUEST_SECONDS)
+        call.returned, call.tick, call.is_calm = self._read_clock(), self.fleet.tick(), not self.fleet.has_had_outage
+        return call
+
+    async def _use(self, session: _Session, kind: str, path: str, body: object = None) -> _Call:
+        session.calls.append(call := await self._send(session.machine, kind, path, body))
+        return call
+
+    async def _read(self, machine: Machine, key: str, query: str = "") -> str | None:
+        """Return the holder of a lock, or None without an answer."""
+        self._reads[key].append(call := await self._send(machine, "read", f"kv/{key}{query}"))
+        return _decode(call.response)[0] if call.response.status in (200, 404) else None
+
+    async def _observe(self, rng: random.Random) -> None:
+        """List the sessions, to narrow down the times of their ends."""
+        while self._is_working:
+            await self._send(self.fleet.pick(rng), "list", "session/list")
+            await asyncio.sleep(rng.uniform(0.3, 1))
+
+    async def _work(self, rng: random.Random, machine: Machine, key: str) -> None:
+        while self._is_working:
+            machine = machine if machine in self.fleet.machines else rng.choice(self.fleet.machines)
+            service = f"{_NAME}{self.fleet.tick()}" if rng.random() < 0.35 else ""
+            has_serf_check = rng.random() < 0.5
+            ttl = rng.choice([0, 0, 2] if has_serf_check else [1, 2, 2])
+            behavior = rng.choice(["release", "release", "delete"])
+            session = _Session(machine, key, ttl, rng.choice([0, 2, 2, 3]), behavior, has_serf_check, service)
+            if await self._create(session):
+                await self._contend(rng, session)
+            if service:
+                await self._use(session, "deregister", f"agent/service/deregister/{service}")
+            await asyncio.sleep(rng.uniform(0.1, 0.3) if session.id else 1)
+
+    async def _create(self, session: _Session) -> bool:
+        if session.service:
+            check = {"CheckID": session.service, "TTL": f"{_CHECK_TTL_SECONDS}s", "Status": "passing"}
+            service = {"ID": session.service, "Name": _NAME, "Check": check}
+            if not (await self._use(session, "register", "agent/service/register", service)).is_ok:
+                return False
+            await asyncio.sleep(0.2)
+        fields = {
+            "Name": _NAME,
+            "TTL": f"{session.ttl}s" if session.ttl else "",
+            "LockDelay": session.delay * 10**9,
+            "Behavior": session.behavior,
+        }
+        checks = {
+            "NodeChecks": ["serfHealth"] * session.has_serf_check,
+            "ServiceChecks": [{"ID": session.service}] * bool(session.service),
+        }
+        if not (created := await self._use(session, "create", "session/create", fields | checks)).is_ok:
+            return False
+        session.id = created.response.json()["ID"]
+        self._sessions.append(session)
+        info = await self._use(session, "info", f"session/info/{session.id}")
+        for stored in info.response.json() if info.is_ok else ():
+            assert stored | fields == stored, f"a session with {fields} is stored as {stored}"
+            session.create_index = stored["CreateIndex"]
+        return True
+
+    async def _contend(self, rng: random.Random, session: _Session) -> None:
+        """Try to get the lock, hold it for some rounds, and then end in one of the ways in which programs do."""
+        ending = rng.choice(["fail", "hang", "hang"] if session.service else ["destroy", "release", "vanish", "vanish"])
+        rounds, is_main = rng.choice([1, 2, 6]), session.key.startswith(self.fleet.prefixes[0])
+        while self._is_working and rounds > 0 and session.machine in self.fleet.machines:
+            holder = await self._read(session.machine, session.key, rng.choice(["", "?consistent"]))
+            rounds -= holder == session.id
+            # Mostly wait until the lock is free. A holder writes its key again, and the others try what must be refused.
+            if holder == "" or (holder and rng.random() < 0.3 and (is_main or holder != session.id)):
+                kind = "release" if holder and rng.random() < 0.3 else "acquire"
+                if not (await self._write(session, kind)).is_ok:
+                    break
+            await asyncio.sleep(rng.uniform(0.5, 1.1))
+            if not await self._renew(session, passes=True):
+                return
+        if ending in ("fail", "hang"):
+            if ending == "fail":
+                await self._use(session, "fail", f"agent/check/fail/{session.service}")
+            while self._is_working and session.machine in self.fleet.machines:
+                if not await self._renew(session, passes=False):
+                    return
+                await asyncio.sleep(1)
+        elif ending == "release":
+            await self._write(session, "release")
+        if ending != "vanish" or not session.ttl or not self._is_working:
+            await self._destroy(session)
+
+    async def _write(self, session: _Session, kind: str) -> _Call:
+        return await self._use(session, kind, f"kv/{session.key}?{kind}={session.id}", f"v{self.fleet.tick()}".encode())
+
+    async def _renew(self, session: _Session, *, passes: bool) -> bool:
+        """Renew a session, and return whether it may still exist."""
+        if session.service and passes:
+            await self._use(session, "pass", f"agent/check/pass/{session.service}")
+        return not (await self._use(session, "renew", f"session/renew/{session.id}")).misses_session
+
+    async def _destroy(self, session: _Session) -> None:
+        while not (await self._use(session, "destroy", f"session/destroy/{session.id}")).is_ok:
+            if session.ttl or not self._is_working or session.machine not in self.fleet.machines:
+                return
+            await asyncio.sleep(1)
+
+    @fault(1.5)
+    def change_leader_in_lock_delay(self, rng: random.Random) -> bool:
+        """Destroy the session of a holder, as operators do, and transfer the leadership at once."""
+        fleet, machine = self.fleet, self.fleet.pick(rng)
+        self.after_step()
+        holder = fleet.run(self._read(machine, next(iter(self._reads))))
+        session = next((each for each in self._sessions if each.id == holder and each.delay), None)
+        if session is None:
+            return False
+        session.calls.append(fleet.run(self._send(machine, "destroy", f"session/destroy/{session.id}")))
+        fleet.has_had_outage = True
+        if fleet.request(machine, "POST", "/v1/operator/raft/transfer-leader").status == 200:
+            self._transfers.append(fleet.now())
+        fleet.sleep(session.delay + _LATE_SECONDS)
+        return True
+
+    def recover(self) -> None:
+        """Stop the workers once the fleet is healthy, and wait for the end of their sessions. The other checks need quiet."""
+        fleet = self.fleet
+        if not self._is_working:
+            return
+        fleet.find_part(Operators).wait_until_healthy()
+        self._is_working = False
+        fleet.run(asyncio.wait(self._workers))
+        fleet.retry(self._clean_up, FAILOVER_SECONDS)
+
+    def _clean_up(self) -> None:
+        fleet, server = self.fleet, self.fleet.servers[0]
+        listed = fleet.run(self._send(server, "list", "session/list")).response
+        assert listed.status == 200, f"list of sessions on {server}: {listed}"
+        left = [each for each in listed.json() if each["Name"] == _NAME]
+        for stored in [each for each in left if not each["TTL"]]:
+            call = fleet.run(self._send(server, "destroy", f"session/destroy/{stored['ID']}"))
+            for session in [each for each in self._sessions if each.id == stored["ID"]]:
+                session.calls.append(call)
+        assert not left, f"sessions do not expire without renewals: {left}"
+        for key in self._reads:
+            assert fleet.run(self._read(server, key)) == "", f"{key} is not free after the end of all sessions"
+        for machine in fleet.machines if fleet.has_had_outage else ():
+            for name, service in fleet.call(machine, "GET", "/v1/agent/services").items():
+                if service["Service"] == _NAME:
+                    fleet.call(machine, "PUT", f"/v1/agent/service/deregister/{name}")
+
+    # --- Checks ------------------------------------------------------------------------------------------------------
+
+    def check_available(self, machine: Machine) -> None:
+        """Check that the workers whose agent the others cannot hear have lost their sessions and locks."""
+        silent = {each.machine for each in self.fleet.faults if each.is_total} | set(self.fleet.retired)
+        lost = {session.id: session for session in self._sessions if session.machine in silent}
+        for stored in self.fleet.call(machine, "GET", "/v1/session/list"):
+            assert stored["ID"] not in lost, f"{lost[stored['ID']]} outlasts the failure of its agent"
+        for key in self._reads:
+            assert self.fleet.run(self._read(machine, key)) not in (None, *lost), f"{key} on {machine} has no living holder"
+        self.count("cut-off holder lost its session", sum(not each.list_calls("destroy") for each in lost.values()))
+
+    def check_history(self) -> None:
+        for call in self._calls:
+            if call.tick > self._restored:
+                call.response, call.is_calm = _UNKNOWN, False
+            is_unsynced = call.kind == "create" and f"Missing check '{_NAME}".encode() in call.response.body
+            is_answered = call.is_ok or call.misses_session or is_unsynced or (call.kind, call.response.status) == ("read", 404)
+            assert is_answered or not call.is_calm, f"a request fails without a fault: {call}"
+        checks = self.fleet.call(self.fleet.servers[0], "GET", "/v1/health/state/any")
+        serf_checks = {check["Node"].lower(): check for check in checks if check["CheckID"] == "serfHealth"}
+        lists = [
+            (call, {each["ID"] for each in call.response.json()}) for call in self._calls if call.kind == "list" and call.is_ok
+        ]
+        for session in self._sessions:
+            self._check_session(session, lists, serf_checks.get(session.machine.name.lower()))
+        for session in self._sessions:
+            others = [each for each in self._sessions if each.machine is session.machine]
+            has_outlived = any(
+                session.calls[0].called < each.earliest_end and each.latest_end < session.earliest_end for each in others
+            )
+            self.count("session outlived another one of its node", has_outlived)
+        for key in self._reads:
+            self._check_lock(key)
+        self._begin_period()
+
+    def _check_session(self, session: _Session, lists: list[tuple[_Call, set[str]]], serf_check: dict[str, Any] | None) -> None:
+        """Check that a session has ended neither without a reason nor too late, and set the bounds of its end."""
+        (created,) = session.list_calls("create")
+        later = [(call, session.id in ids) for call, ids in lists if call.called > created.returned]
+        alive = [created, *(call for call in session.list_calls("renew", "acquire") if call.is_ok and call.response.json())]
+        alive_at = max(call.called for call in [*alive, *(call for call, is_listed in later if is_listed)])
+        gone = [call for call in session.calls if call.misses_session or (call.kind == "destroy" and call.is_ok)]
+        gone += [call for call, is_listed in later if not is_listed]
+        session.latest_end = min((call.returned for call in gone), default=math.inf)
+        reasons = self._list_reasons(session, serf_check)
+        reason = min(reasons, key=reasons.__getitem__)
+        session.earliest_end = max(alive_at, reasons[reason]) - _ROUNDING_SECONDS
+        details = f"{session} with the reasons {reasons} and the calls {session.calls[-8:]}"
+        assert alive_at < session.latest_end, f"a session exists at {alive_at}, after its end: {details}"
+        assert session.earliest_end < session.latest_end, f"a session has ended too early: {details}"
+        deadline = self._find_deadline(session)
+        is_late = any(call.is_calm and is_listed and call.called > deadline for call, is_listed in later)
+        assert not is_late, f"a session still exists after {deadline}: {details}"
+        if reason in self.situations and session.latest_end < reasons["request"]:
+            self.count(reason)
+        self.count("session renewed for longer than its TTL", 0 < _TTL_FACTOR * session.ttl < alive[-1].called - created.returned)
+
+    def _list_reasons(self, session: _Session, serf_check: dict[str, Any] | None) -> dict[str, float]:
+        """Return the earliest time of each reason that a session has had to end. `serf_check` is what its node has now."""
+        reasons = {"request": min((call.called for call in session.list_calls("destroy", "deregister")), default=math.inf)}
+        if session.ttl and session.list_calls("create")[0].is_ok:
+            reasons["session expired"] = session.find_expiry(_TTL_FACTOR * session.ttl, "create", "renew")
+        if session.service:
+            reasons["TTL check expired"] = session.find_expiry(_CHECK_TTL_SECONDS, "register", "pass")
+            reasons["session ended by its check"] = min((call.called for call in session.list_calls("fail")), default=math.inf)
+            reasons["start of its agent"] = self._starts.get(session.machine, math.inf)
+        # Only the failure of the node changes its check, and only the removal of the node creates the check anew.
+        index = serf_check["ModifyIndex" if session.has_serf_check else "CreateIndex"] if serf_check else math.inf
+        if self.fleet.has_had_outage and (index > session.create_index or self._restored < math.inf):
+            reasons["session ended with its failed node"] = self._find_last_calm()
+        return reasons
+
+    def _find_last_calm(self) -> float:
+        """Return a time before the first fault of this period."""
+        return max((call.returned for call in self._calls if call.is_calm), default=0)
+
+    def _find_deadline(self, session: _Session) -> float:
+        """Return the time by which a session has ended if there is no fault."""
+        deadlines = [call.returned + QUIET_SECONDS for call in session.list_calls("fail", "deregister")]
+        if session.ttl:
+            deadlines.append(session.list_calls("create", "renew")[-1].returned + _TTL_FACTOR * session.ttl + _LATE_SECONDS)
+        if session.service:
+            deadlines.append(session.list_calls("register", "pass")[-1].returned + _CHECK_TTL_SECONDS + QUIET_SECONDS)
+        return min(deadlines, default=math.inf)
+
+    def _check_lock(self, key: str) -> None:
+        is_ranged = not key.startswith(self.fleet.prefixes[0])
+        calm_until = self._find_last_calm()
+        # A replica knows no delays from before its start, or from a snapshot. A range process may also start alone.
+        forgotten_at = min((time for machine, time in self._starts.items() if machine.is_server), default=math.inf)
+        snapshots, processes = self._describe_replicas()
+        if snapshots > self._replicas[0] or (is_ranged and processes != self._replicas[1]):
+            forgotten_at = calm_until
+        reads = [call for call in self._reads[key] if call.response.status in (200, 404)]
+        history = [_Operation("read", call.called, call.returned, result=_decode(call.response)) for call in reads]
+        for session in [each for each in self._sessions if each.key == key]:
+            writes = [
+                _Operation(
+                    call.kind,
+                    call.called,
+                    call.returned if call.is_ok else math.inf,
+                    session,
+                    call.value,
+                    call.response.json() if call.is_ok else None,
+                    call.is_calm,
+                    call.returned > forgotten_at,
+                )
+                for call in session.list_calls("acquire", "release")
+                if not call.misses_session
+            ]
+            history += writes
+            if any(each.result is not False for each in writes):
+                late = session.latest_end + _LATE_SECONDS
+                latest = session.latest_end if not is_ranged else late if late < calm_until else math.inf
+                history.append(_Operation("end", session.earliest_end, latest, session))
+        history.sort(key=lambda each: each.called)
+        if not is_linearizable(history, _Lock()):
+            raise AssertionError(f"{key} has a wrong holder, result, index or lock-delay: {self._shorten(history)}")
+        self._count_locks(history, is_ranged=is_ranged)
+
+    def _shorten(self, history: list[_Operation]) -> str:
+        """Describe the operations up to the first one that no order explains."""
+        for last in sorted(history, key=lambda each: each.returned):
+            begun = [each for each in history if each.called <= last.returned]
+            if not is_linearizable(begun, _Lock()):
+                break
+        return f"{begun[-25:]} of {list(dict.fromkeys(each.session for each in begun[-25:] if each.session))}"
+
+    def _count_locks(self, history: list[_Operation], *, is_ranged: bool) -> None:
+        holder: _Session | None = None
+        for each in history:
+            self.count("lock refused", (each.kind, each.result) == ("acquire", False))
+            if each.result is not True:
+                continue
+            if holder is not None and holder is not each.session:
+                self.count("key deleted with its session", holder.behavior == "delete")
+                if holder.delay and not each.may_skip_delay:
+                    self.count(f"lock {'in a range ' * is_ranged}taken after a lock-delay")
+                    has_changed = any(0 < time - holder.earliest_end < holder.delay for time in self._transfers)
+                    self.count("lock-delay across a change of leader", has_changed)
+            holder = each.session if each.kind == "acquire" else None
