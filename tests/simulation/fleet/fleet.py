@@ -149,6 +149,9 @@ class Part:
     def recover(self) -> None:
         """Do what the documentation asks of operators after the faults have ended."""
 
+    def rest(self) -> None:
+        """Stop the work in the background until the next `after_step`. The cluster is healthy, and the checks come next."""
+
     def check_available(self, machine: Machine) -> None:
         """Check that a sound agent works although one server may be bad. It is repeated until it passes, for a limited time."""
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
+from .clients import Clients
 from .connections import Style
 from .copies import Copies
 from .datacenters import Datacenters, Federation
@@ -35,7 +36,7 @@ from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Tokens, Services, Watchers, Recorders, Sessions)
+PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Clients, Tokens, Services, Watchers, Recorders, Sessions)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""

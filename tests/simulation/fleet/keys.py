@@ -190,7 +190,8 @@ class Keys(Part):
 
     def describe_state(self, machine: Machine) -> dict[str, Any]:
         """Return the entries. Those of a range lose their holder a moment after its end, and so they do after a restore."""
-        entries = self._read_entries(machine)
+        # The keys of other parts change all the time.
+        entries = {key: entry for key, entry in self._read_entries(machine).items() if key in self._values or key in self._locks}
         sessions = {session["ID"] for session in self.fleet.call(machine, "GET", "/v1/session/list?consistent")}
         for entry in entries.values():
             if entry.get("Session") not in sessions:

@@ -151,6 +151,8 @@ class Operators(Part):
         for part in fleet.parts:
             part.recover()
         self.wait_until_healthy()
+        for part in fleet.parts:
+            part.rest()
         fleet.changed_at = started = fleet.now()
         while True:
             fleet.sleep(QUIET_SECONDS)

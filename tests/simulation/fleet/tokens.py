@@ -5,7 +5,8 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from .fleet import Fleet, Machine, Part
+from .background import Background
+from .fleet import Fleet, Machine
 from .steps import operation
 
 _RULES: Final = 'key_prefix "" { policy = "write" } agent_prefix "" { policy = "read" }'
@@ -24,17 +25,51 @@ class _Token:
     accessor: str
     policy: str
     is_valid: bool | None = True
+    changed_at: float = 0.0
 
 
-class Tokens(Part):
+class Tokens(Background):
+    situations = ("probe with a valid token", "probe with a revoked token", "write with a revoked token during a fault")
+    pause_seconds = 1.0
+
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
         self._tokens: list[_Token] = []
 
+    def prepare(self) -> None:
+        super().prepare()
+        for prefix in self.fleet.prefixes:
+            self.fleet.call(self.fleet.servers[0], "PUT", f"/v1/kv/{prefix}guarded", b"value")
+        for number in range(2):
+            self.create_token(random.Random(number))
+
     def _list_probes(self) -> list[tuple[str, str]]:
         """Return requests that the agent, any server and the leader of each group decide."""
         paths = [f"/v1/kv/{prefix}probe" for prefix in self.fleet.prefixes]
-        return [("GET", "/v1/agent/metrics"), *(("GET", f"{path}?stale") for path in paths), *(("DELETE", p) for p in paths)]
+        # The fast path answers the read of an existing key, and the response cache that of a missing one.
+        reads = [
+            "/v1/agent/metrics",
+            *(f"{path}?stale" for path in paths),
+            *(f"/v1/kv/{prefix}guarded" for prefix in self.fleet.prefixes),
+        ]
+        return [*(("GET", path) for path in reads), *(("DELETE", path) for path in paths)]
+
+    async def act(self) -> None:
+        """Use a token. A fault may delay its revocation, except for the writes that the main leader decides."""
+        fleet, token = self.fleet, self.rng.choice(self._tokens[-4:])
+        machine, was_valid, is_old = fleet.pick(self.rng), token.is_valid, fleet.now() > token.changed_at + _REVOCATION_SECONDS
+        main_write = ("DELETE", f"/v1/kv/{fleet.prefixes[0]}probe")
+        probe = main_write if was_valid is False and fleet.has_had_outage else self.rng.choice(self._list_probes())
+        is_certain = probe == main_write and not was_valid
+        if was_valid is None or not (is_old or is_certain):
+            return
+        response = await machine.send(*probe, token=token.secret)
+        if (response.status in (200, 404)) != was_valid:
+            text = f"{probe} on {machine} with {token}: {response.status} {response.body[:100]!r}"
+            self.complain(text, lambda: token.is_valid != was_valid or (fleet.has_had_outage and not is_certain))
+        if not fleet.has_had_outage:
+            self.count("probe with a valid token" if was_valid else "probe with a revoked token")
+        self.count("write with a revoked token during a fault", is_certain and bool(fleet.faults) and response.status == 403)
 
     @operation(2.5)
     def create_token(self, rng: random.Random) -> bool:
@@ -46,7 +81,7 @@ class Tokens(Part):
         assert response.status == 200 or fleet.has_had_outage, f"new token on {machine}: {response}"
         if response.status != 200:
             return False
-        self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"]))
+        self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"], changed_at=fleet.now()))
         for each in fleet.list_running():
             for method, path in self._list_probes():
                 fleet.spawn(each.send(method, path, token=secret))
@@ -66,10 +101,11 @@ class Tokens(Part):
                 ("PUT", f"/v1/acl/policy/{token.policy}", {"Name": token.secret, "Rules": ""}),
             ]
         )
+        token.is_valid = None
         response = fleet.request(machine, method, path, body)
         fleet.note(f"{method} {path} on {machine}: {response.status}")
         assert response.status == 200 or fleet.has_had_outage, f"{method} {path} on {machine}: {response}"
-        token.is_valid = False if response.status == 200 else None
+        token.is_valid, token.changed_at = False if response.status == 200 else None, fleet.now()
         if response.status != 200:
             return True
         if not fleet.has_had_outage:
