@@ -1,11 +1,13 @@
 """Expiry of sessions on the leader, and lock-delay after the end of a session."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
@@ -85,6 +87,14 @@ async def test_stale_renewal_is_executed_by_the_leader(tmp_path: Path) -> None:
         assert count_timers(follower) == 0
 
 
+async def test_renewal_is_not_acknowledged_while_the_expiry_is_in_the_log(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        session = await create_session(only, ttl="1h")
+        only.server.duties.sessions._expire(session)
+        assert await renew(only, session) == []
+
+
 async def test_session_without_ttl_has_no_timer(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, **OPTIONS) as cluster:
         (only,) = cluster.nodes
@@ -145,6 +155,29 @@ async def test_lock_of_destroyed_session_cannot_be_acquired_during_delay(tmp_pat
             await asyncio.sleep(0.02)
             asked = loop.time()
         assert loop.time() - before >= DELAY / 1e9
+
+
+async def lock_in_transaction(node: Node, session: str) -> bool:
+    ops = [r.TxnOp(kv=r.TxnKVOp("lock", DirEntry(key="lock", value=b"", session=session)))]
+    return not (await node.call(methods.TXN_APPLY, r.TxnRequest(ops=ops))).errors
+
+
+@pytest.mark.parametrize("acquire", [lock, lock_in_transaction])
+@pytest.mark.parametrize("removes_node", [False, True])
+async def test_lock_that_follows_the_end_of_its_holder_in_the_log_is_refused(
+    tmp_path: Path, acquire: Callable[[Node, str], Awaitable[bool]], removes_node: bool
+) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        first = await create_session(only, lock_delay=60 * 10**9)
+        await only.register("other")
+        second = await only.call(methods.SESSION_APPLY, r.SessionRequest(op="create", session=Session(node="other")))
+        assert await lock(only, first)
+        destroy = c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=first)))
+        ending = only.server.replica.propose(c.Deregister(r.DeregisterRequest(node="worker")) if removes_node else destroy)
+        assert not await acquire(only, second)
+        await ending
+        assert not exists(only, first)
 
 
 async def test_lock_delay_does_not_affect_plain_writes(tmp_path: Path) -> None:

@@ -95,6 +95,8 @@ class _Lock(NamedTuple):
     index: int = 0
     value: str = ""
     lost_by: _Session | None = None
+    granted_at: float = 0.0
+    """Time at which the last holder has learned that it has the lock."""
 
 
 @dataclass
@@ -124,7 +126,7 @@ class _Operation:
             return self.result == lock[:3], lock
         is_holder, lost_by = lock.holder == self.session.id, lock.lost_by
         if self.kind == "end":
-            freed = _Lock() if self.session.behavior == "delete" else lock
+            freed = _Lock(granted_at=lock.granted_at) if self.session.behavior == "delete" else lock
             return is_holder or self.known, freed._replace(holder="", lost_by=self.session) if is_holder else lock
         if self.kind == "release":
             released = lock._replace(holder="", value=self.value)
@@ -134,8 +136,12 @@ class _Operation:
             # A server starts a delay when it applies the end of the session. After a fault, that may be much later.
             delay_ends = lost_by.latest_end + lost_by.delay + 2 * _LATE_SECONDS if lost_by else -math.inf
             return is_taken or self.called < delay_ends or (lost_by is not None and not self.is_calm), lock
-        is_early = lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay and not self.may_skip_delay
-        return not is_taken and not is_early, _Lock(self.session.id, lock.index + (not is_holder), self.value, lost_by)
+        if is_holder:
+            return True, lock._replace(value=self.value)
+        # The leader cannot delay a lock behind a holder whose own lock is not committed yet (docs/keys.md).
+        must_wait = not self.may_skip_delay and self.called > lock.granted_at
+        is_early = must_wait and lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay
+        return not is_taken and not is_early, _Lock(self.session.id, lock.index + 1, self.value, lost_by, self.returned)
 
 
 def _decode(response: Response) -> tuple[str, int, str]:

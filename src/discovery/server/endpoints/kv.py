@@ -11,6 +11,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.authors import Author
 from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.model.virtual_ips import without_virtual_ips
@@ -103,11 +104,34 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
         await server.admit_write([request.dir_ent])
     require_writable(server.store, request.op, request.dir_ent)
     if request.op == "lock":
-        command = await prepare(command)
-        if server.lock_delays.is_delayed(request.dir_ent.key):
+        await _wait_for_holders(server)
+        prepared = await prepare(command)
+        if server.lock_delays.is_delayed(request.dir_ent.key) or _may_skip_delay(server, request.dir_ent, prepared is command):
             return False
+        command = prepared
     is_written: bool = await server.propose(command, server.metrics.kvs_apply)
     return is_written
+
+
+async def _wait_for_holders(server: GroupContext) -> None:
+    """Wait until the store is current, because a lock may be refused before the log. Raises `NoLeader`."""
+    await server.dispatcher.wait_until_readable()
+    await server.replica.finish_entry()
+
+
+def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
+    """Return whether a lock must be refused now, because a write before it in the log may end the session of its holder.
+
+    The log knows no lock-delays, so the lock would succeed there. A lock for a missing session gets its error from the log.
+    """
+    entry, session = server.store.kv.rows.get(wanted.key), fold(wanted.session)
+    if entry is None or entry.session in ("", session) or not session:
+        return False
+    return server.replica.has_pending_writes and (not has_all_sessions or session in server.store.sessions.table.rows)
+
+
+def _may_free_locks(op: r.TxnOp) -> bool:
+    return op.kv is None or op.kv.verb in ("unlock", "delete", "delete-cas", "delete-tree")
 
 
 def require_writable(store: StateStore, verb: str, entry: DirEntry) -> None:
@@ -161,6 +185,8 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     if server.admit_write is not None:
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
     ops = [op if op.service is None else _without_virtual_ips(op, op.service) for op in request.ops]
+    if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
+        await _wait_for_holders(server)
     command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time()))
     errors = []
     for number, op in enumerate(request.ops):
@@ -173,8 +199,13 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
                 errors.append(r.TxnError(op_index=number, what=problem))
         if op.kv is not None:
             require_writable(server.store, op.kv.verb, op.kv.dir_ent)
-        if op.kv is not None and op.kv.verb == "lock" and server.lock_delays.is_delayed(op.kv.dir_ent.key):
-            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{op.kv.dir_ent.key}" due to lock delay'))
+        if op.kv is None or op.kv.verb != "lock":
+            continue
+        wanted = op.kv.dir_ent
+        if server.lock_delays.is_delayed(wanted.key):
+            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}" due to lock delay'))
+        elif _may_skip_delay(server, wanted, isinstance(command, c.Txn)) and not any(map(_may_free_locks, ops[:number])):
+            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}", lock is already held'))
     if errors:
         return r.TxnResponse(errors=errors)
     outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)

@@ -1,5 +1,6 @@
 """`Session.*`. The error texts are Consul's."""
 
+import asyncio
 from functools import partial
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.records import Session
 from discovery.model.requests import IndexedSessions, SessionSpecificRequest
 from discovery.model.session_ttl import SESSION_TTL_MAX
@@ -58,6 +60,10 @@ def install(server: ServerContext, timers: SessionTimers) -> None:
 async def _renew(server: ServerContext, timers: SessionTimers, request: SessionSpecificRequest) -> IndexedSessions:
     """Return the renewed session, or no session if it does not exist."""
     session_id = request.session_id or request.session
+    while expiry := timers.find_expiry(fold(session_id)):
+        await asyncio.wait([expiry])
+        await server.dispatcher.wait_until_readable()
+        await server.replica.finish_entry()
     result = server.store.sessions.get(session_id)
     if result.value is not None:
         timers.renew(result.value)

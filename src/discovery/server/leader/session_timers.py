@@ -26,6 +26,7 @@ class SessionTimers:
         self._log = log
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._tasks = BackgroundTasks()
+        self._expiries: dict[str, asyncio.Task[None]] = {}
 
     @property
     def active(self) -> int:
@@ -62,9 +63,14 @@ class SessionTimers:
         loop = asyncio.get_running_loop()
         self._timers[session.id] = loop.call_later(ttl * _TTL_MULTIPLIER, self._expire, session.id)
 
+    def find_expiry(self, session_id: str) -> asyncio.Task[None] | None:
+        """Return the task that destroys a session whose timer has fired. Until it ends, a renewal would not keep the session."""
+        return self._expiries.get(session_id)
+
     def _expire(self, session_id: str) -> None:
         self._timers.pop(session_id, None)
-        self._tasks.spawn(self._destroy_expired(session_id))
+        if session_id not in self._expiries:
+            self._expiries[session_id] = self._tasks.spawn(self._destroy_expired(session_id))
 
     async def _destroy_expired(self, session_id: str) -> None:
         try:
@@ -75,3 +81,5 @@ class SessionTimers:
             session = self._store.sessions.get(session_id).value
             if session is not None:
                 self.renew(session)
+        finally:
+            del self._expiries[session_id]

@@ -559,6 +559,11 @@ class Replica:
             await self._barriers.add_confirmed(index)
 
     @property
+    def has_pending_writes(self) -> bool:
+        """Whether this leader has commands that it has not applied yet. A new command would follow them."""
+        return self._proposals.measure_bytes() > 0
+
+    @property
     def is_applying(self) -> bool:
         """Whether an entry or a snapshot is half applied. The store must not be read then: call `finish_entry` before."""
         return self._application is not None or self._raft.installing is not None
