@@ -17,7 +17,7 @@ from tests.cluster.virtual_agents import list_children
 from tests.simulation.linearizability import is_linearizable
 
 from .fleet import NO_RESPONSE, REFUSED, Fleet, Machine, Part, Response
-from .operators import FAILOVER_SECONDS, QUIET_SECONDS, Operators
+from .operators import FAILOVER_SECONDS, QUIET_SECONDS
 from .steps import fault
 
 _NAME: Final = "worker"
@@ -324,7 +324,7 @@ class Sessions(Part):
                 return
             await asyncio.sleep(1)
 
-    @fault(1.5)
+    @fault(1)
     def change_leader_in_lock_delay(self, rng: random.Random) -> bool:
         """Destroy the session of a holder, as operators do, and transfer the leadership at once."""
         fleet, machine = self.fleet, self.fleet.pick(rng)
@@ -340,12 +340,11 @@ class Sessions(Part):
         fleet.sleep(session.delay + _LATE_SECONDS)
         return True
 
-    def recover(self) -> None:
-        """Stop the workers once the fleet is healthy, and wait for the end of their sessions. The other checks need quiet."""
+    def rest(self) -> None:
+        """Stop the workers, and wait for the end of their sessions."""
         fleet = self.fleet
         if not self._is_working:
             return
-        fleet.find_part(Operators).wait_until_healthy()
         self._is_working = False
         fleet.run(asyncio.wait(self._workers))
         fleet.retry(self._clean_up, FAILOVER_SECONDS)
