@@ -19,6 +19,7 @@ from .connections import Style
 from .copies import Copies
 from .datacenters import Datacenters, Federation
 from .disks import Disks
+from .etcd import Etcd
 from .faults import Faults
 from .fleet import Fleet, Part
 from .hostile import Hostile
@@ -111,7 +112,10 @@ def list_parts(seed: int) -> tuple[type[Part], ...]:
         return UNAPPLIED_PARTS
     if seed >= FIRST_HOSTILE_SEED:
         return HOSTILE_PARTS
-    return PARTS if seed < FIRST_FEDERATION_SEED else FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
+    if seed >= FIRST_FEDERATION_SEED:
+        return FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
+    # With etcd's API, autopilot removes no dead servers. So every third fleet runs without it.
+    return (*PARTS, Etcd) if seed % 3 else PARTS
 
 
 def list_situations(seed: int) -> list[str]:
