@@ -49,7 +49,7 @@ class Clients(Background):
         *("shared blocking query", "refused comparison", "deleted tree", "write without a response", "lookup over UDP"),
         *("transaction", "transaction on the catalog", "transaction that was rolled back"),
     )
-    pause_seconds = 0.3
+    pause_seconds = 0.45
 
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
@@ -77,7 +77,7 @@ class Clients(Background):
     def close(self) -> None:
         self._spy.close()
 
-    @operation(4)
+    @operation(3)
     def hurry_clients(self, rng: random.Random) -> None:
         """Start many requests within a moment, so that they overlap with each other and with the next step."""
         for _ in range(rng.choice([3, 8])):
@@ -88,9 +88,10 @@ class Clients(Background):
 
     async def act(self) -> None:
         actions: dict[Callable[[Directory], Awaitable[object]], float] = {
-            self._write: 5,
+            self._write: 4,
             self._transact: 6,
-            self._read_once: 2,
+            self._read_once: 1.5,
+            self._list_after_deletion: 1,
             self._read_around_write: 1.5,
             self._read_everywhere: 1,
             self._read_together: 0.5,
@@ -136,6 +137,13 @@ class Clients(Background):
             await self._read(directory, machine, verb, query)
         await self._change(directory, verb)
         await self._read(directory, machine, verb, query)
+
+    async def _list_after_deletion(self, directory: Directory) -> None:
+        key = self.rng.choice(_KEYS)
+        await self._write(directory, Verb("set", key))
+        deletion = Verb(self.rng.choice(["delete", "delete-tree"]), key)
+        await (self._write(directory, deletion) if self.rng.random() < 0.6 else self._transact(directory, [deletion]))
+        await self._read(directory, self.fleet.pick(self.rng), Verb("get-tree", ""), self.rng.choice(["recurse", "keys"]))
 
     async def _read_everywhere(self, directory: Directory) -> None:
         """Read a change at once at all servers. One may be paused or cut off, and still take itself for the leader."""
@@ -183,7 +191,7 @@ class Clients(Background):
             await self._transact(directory, [Verb("set", name) for name in CATALOG])
         else:
             key = read.key if read.name == "find" else self.rng.choice([key for key in _KEYS if key.startswith(read.key)])
-            await self._write(directory, Verb(self.rng.choice(["set", "set", "set", "delete"]), key))
+            await self._write(directory, Verb(self.rng.choice(["set", "set", "set", "delete", "delete-tree"]), key))
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 

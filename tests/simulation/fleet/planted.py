@@ -8,6 +8,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from discovery.features.ranges.logic.freshness import Freshness
+from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
 from discovery.local import services
 from discovery.local.tag_overrides import TagOverrides
@@ -21,8 +22,9 @@ from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
+from discovery.state.graveyard import Graveyard
 from discovery.state.key_versions import KeyVersions
-from discovery.state.tables import KeyChange
+from discovery.state.tables import Changes, KeyChange
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
@@ -86,6 +88,9 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _agree},
     "history-skips-versions": {(KeyVersions, "iterate_after"): _list_last_versions},
+    "cache-ignores-changes": {(ResponseCache, "get"): lambda cache, key: cache._entries.get(key)},
+    "transaction-not-undone": {(Changes, "undo_in_steps"): lambda changes: iter(())},
+    "tree-leaves-no-tombstones": {(Graveyard, "add_tree"): lambda graveyard, prefix, keys: iter(())},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
 }
 """Replacements by owner and attribute, for each name."""
