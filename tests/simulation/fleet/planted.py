@@ -7,6 +7,9 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from discovery.features.etcd.rpc.backend import ServerBackend
+from discovery.features.etcd.state.keyspace import Keyspace
+from discovery.features.etcd.state.pairs import Pair
 from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
@@ -32,6 +35,8 @@ _ADD_SERVICE: Final = services.LocalState.add_service
 _ITERATE_VERSIONS: Final = KeyVersions.iterate_after
 _STORE_POLICIES: Final = AclReplicator._store_policies
 _STORE_TOKENS: Final = AclReplicator._store_tokens
+_PASS_BARRIER: Final = ServerBackend.barrier
+_ADD_PAIR: Final = Keyspace.add
 
 
 def _trust_empty_log(raft: Raft, *arguments: Any, **keywords: Any) -> None:
@@ -47,6 +52,18 @@ def _replace_maintenance(*arguments: Any, **keywords: Any) -> None:
 def _list_last_versions(versions: KeyVersions, index: int, prefixes: tuple[str, ...]) -> Iterator[KeyChange]:
     last = {change.key: change for change in _ITERATE_VERSIONS(versions, index, prefixes)}
     return iter(sorted(last.values(), key=lambda change: change.index))
+
+
+async def _pass_barrier_once(backend: ServerBackend) -> None:
+    if not backend.has_caught_up:
+        await _PASS_BARRIER(backend)
+
+
+def _keep_key_at_old_lease(keyspace: Keyspace, pair: Pair) -> None:
+    holders = [lease for lease in keyspace.leases.values() if pair.version and pair.key in lease.keys]
+    _ADD_PAIR(keyspace, pair)
+    for lease in holders:
+        lease.keys[pair.key] = None
 
 
 async def _agree(*arguments: object) -> bool:
@@ -92,6 +109,8 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "transaction-not-undone": {(Changes, "undo_in_steps"): lambda changes: iter(())},
     "tree-leaves-no-tombstones": {(Graveyard, "add_tree"): lambda graveyard, prefix, keys: iter(())},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
+    "etcd-reads-own-copy": {(ServerBackend, "barrier"): _pass_barrier_once},
+    "etcd-lease-keeps-moved-key": {(Keyspace, "add"): _keep_key_at_old_lease},
 }
 """Replacements by owner and attribute, for each name."""
 FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
@@ -114,6 +133,8 @@ LIKELY_SEEDS: Final = {
     "former-server-stays": 80,
     "history-skips-versions": 49,
     "follower-reports-unhealthy": 0,
+    "etcd-reads-own-copy": 1,
+    "etcd-lease-keeps-moved-key": 1,
     "cache-shared-between-datacenters": 1_000_055,
     "promoted-secondary-bootstraps": 1_000_018,
     "restore-not-replicated": 1_000_022,
