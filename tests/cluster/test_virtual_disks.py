@@ -1,8 +1,9 @@
 """Faults of disks in virtual time, as one server sees them."""
 
 import random
+import signal
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,21 @@ def test_writes_wait_for_a_slow_or_hanging_disk(server: Agent, back_end: BackEnd
         disk_of(server).heal()
         assert write.result()
     assert measure(lambda: server.put("healed", b"1")) < 0.1
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("leaves", ["true", "false"])
+def test_signal_ends_a_start_that_hangs(tmp_path: Path, back_end: BackEnd, number: signal.Signals, leaves: str) -> None:
+    agent = Agent(tmp_path, "s1", "-server", "-bootstrap", f"-hcl=leave_on_terminate = {leaves}")
+    disk_of(agent).hang()
+    with ExitStack() as stack:
+        stack.callback(agent.start().kill)
+        back_end.sleep(30)
+        agent.signal(number)
+        assert agent.wait(30) == 1
+        assert "exiting before the start has finished" in agent.log()
+        disk_of(agent).heal()
+        assert agent.start().ready().put("key", b"1")
 
 
 def test_filled_disk_refuses_writes_until_it_is_healed(server: Agent) -> None:

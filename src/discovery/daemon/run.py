@@ -8,6 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import uvloop
 
@@ -38,6 +39,9 @@ from .keyring import KeyringError
 
 _log = logging.getLogger(__name__)
 
+_START_AFTER_SIGNAL_SECONDS: Final = 10.0
+"""Time that a start still gets after SIGINT or SIGTERM, so that the agent can end in the usual way."""
+
 
 def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
     """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
@@ -58,13 +62,22 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby))
+        return uvloop.run(_run_process(_Process(schema, sources, loaded, logs), logs, is_standby=is_standby))
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)
         return 1
     finally:
         logs.close()
+
+
+async def _run_process(process: "_Process", logs: Logs, *, is_standby: bool) -> int:
+    status = await process.run(is_standby=is_standby)
+    if process.has_abandoned_start:
+        # A normal exit would wait for the thread in which the start hangs. For the files, this is the same as a crash.
+        logs.close()
+        os._exit(status)
+    return status
 
 
 class _Process:
@@ -78,6 +91,9 @@ class _Process:
         self._started = asyncio.Event()
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
+        self._start_timeout: asyncio.Timeout | None = None
+        """Limit of the start that is in progress. Only a signal gives it a time."""
+        self.has_abandoned_start = False
 
     async def run(self, *, is_standby: bool) -> int:
         open_files.raise_limit()
@@ -94,10 +110,13 @@ class _Process:
     async def _run_agent(self, *, is_restart: bool = False) -> int:
         agent, options = self._agent, self._agent.options
         try:
-            await agent.start()
+            await self._start_agent()
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
             print(f"==> Error starting agent: {self._logs.redact(str(error))}", file=sys.stderr, flush=True)
             return 1
+        if self.has_abandoned_start:
+            _log.warning("exiting before the start has finished, without leaving the cluster; if the start hangs, check the disk")
+            return self._get_signal_status()
         try:
             pid_file = _write_pid_file(options.pid_file)
         except OSError as error:
@@ -125,6 +144,18 @@ class _Process:
                 with suppress(OSError):
                     pid_file.unlink()
 
+    async def _start_agent(self) -> None:
+        timeout = self._start_timeout = asyncio.timeout(None)
+        try:
+            async with timeout:
+                await self._agent.start()
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            self.has_abandoned_start = True
+        finally:
+            self._start_timeout = None
+
     # --- Signals -----------------------------------------------------------------------------------------------------
 
     def _handle_signals(self) -> None:
@@ -138,6 +169,8 @@ class _Process:
     def _shut_down(self, name: str, graceful: bool) -> None:
         _log.info("Caught", extra=fields(signal=name))
         is_first, self._is_signalled = not self._is_signalled, True
+        if is_first and self._start_timeout is not None:
+            self._start_timeout.reschedule(asyncio.get_running_loop().time() + _START_AFTER_SIGNAL_SECONDS)
         if is_first and graceful:
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
@@ -148,8 +181,11 @@ class _Process:
 
     def _exit(self) -> None:
         _log.info("Graceful shutdown disabled. Exiting")
+        self._agent.finish(self._get_signal_status())
+
+    def _get_signal_status(self) -> int:
         # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
-        self._agent.finish(0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1)
+        return 0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1
 
     async def _terminate(self) -> None:
         for step in self._agent.before_terminate:
