@@ -49,6 +49,7 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
 
 from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
+from .synced_files import mark_as_synced
 from .virtual_disks import VirtualDisk
 from .virtual_links import Links
 from .virtual_time import START_SECONDS, VirtualClock, VirtualTimeLoop, send_without_delay
@@ -108,6 +109,7 @@ def _restoring_files(folder: Path) -> Iterator[None]:
         if _read_files(folder) != _read_files(copy):
             folder.rename(Path(temporary, "changed"))
             copy.rename(folder)
+            mark_as_synced(folder)
 
 
 class _VirtualProcess:

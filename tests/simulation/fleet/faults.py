@@ -170,7 +170,7 @@ class Faults(Part):
     def _damage_file(self, rng: random.Random, kind: str, place: float) -> bool:
         """Stop or kill a server, and damage a file of its log or a snapshot."""
         server = self.fleet.pick_victim(rng, only_servers=True)
-        if not self.fleet.try_damage(server):
+        if server in self.fleet.have_lost_power or not self.fleet.try_damage(server):
             return False
         stopped = self.fleet.stop(server, rng.choice([signal.SIGKILL, signal.SIGTERM]))
         if files := list_raft_files(server.data_dir / "raft"):

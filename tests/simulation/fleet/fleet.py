@@ -214,6 +214,8 @@ class Fleet:
         """Start times of the new servers whose predecessors may still vote."""
         self.damaged: set[Machine] = set()
         """Servers that may lack their data or their vote, until the cluster is healthy again."""
+        self.have_lost_power: set[Machine] = set()
+        """Servers whose count of writes may be too low, so that they may not notice damage to their last writes."""
         self.has_had_outage = True
         """Whether there was a fault since the cluster was last healthy."""
         self.has_hostile_members = False
@@ -344,6 +346,7 @@ class Fleet:
     def on_healthy(self) -> None:
         """Forget the faults that have ended."""
         self.damaged.clear()
+        self.have_lost_power.clear()
         self.replaced_at.clear()
         self.has_had_outage = False
 

@@ -26,6 +26,7 @@ from .hostile import Hostile
 from .keys import Keys
 from .management import Management
 from .operators import Operators
+from .power import Power
 from .ranges import Ranges
 from .recorders import Recorders
 from .rights import Rights
@@ -37,7 +38,7 @@ from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Disks, Ranges, Keys, Clients, Tokens, Services, Watchers, Recorders, Sessions)
+PARTS: Final = (Operators, Faults, Disks, Power, Ranges, Keys, Clients, Tokens, Services, Watchers, Recorders, Sessions)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""

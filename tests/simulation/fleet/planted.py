@@ -25,9 +25,12 @@ from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
+from discovery.server.replication.replica import Replica
 from discovery.state.graveyard import Graveyard
 from discovery.state.key_versions import KeyVersions
 from discovery.state.tables import Changes, KeyChange
+from discovery.storage.files import LargeFile
+from discovery.storage.log import LogStore
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
@@ -37,6 +40,18 @@ _STORE_POLICIES: Final = AclReplicator._store_policies
 _STORE_TOKENS: Final = AclReplicator._store_tokens
 _PASS_BARRIER: Final = ServerBackend.barrier
 _ADD_PAIR: Final = Keyspace.add
+_CONFIGURE_LOG: Final = LogStore._configure
+_PERSIST: Final = Replica._persist
+
+
+def _sync_only_at_checkpoints(log: LogStore) -> None:
+    _CONFIGURE_LOG(log)
+    log._database.execute("PRAGMA synchronous = NORMAL")
+
+
+def _reply_before_write(replica: Replica, ready: Any) -> None:
+    replica._send_all(ready.messages_after_persist)
+    _PERSIST(replica, ready)
 
 
 def _trust_empty_log(raft: Raft, *arguments: Any, **keywords: Any) -> None:
@@ -111,6 +126,9 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
     "etcd-reads-own-copy": {(ServerBackend, "barrier"): _pass_barrier_once},
     "etcd-lease-keeps-moved-key": {(Keyspace, "add"): _keep_key_at_old_lease},
+    "log-not-synced": {(LogStore, "_configure"): _sync_only_at_checkpoints},
+    "snapshot-not-synced": {(LargeFile, "_sync"): LargeFile.flush},
+    "follower-replies-before-write": {(Replica, "_persist"): _reply_before_write},
 }
 """Replacements by owner and attribute, for each name."""
 FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
