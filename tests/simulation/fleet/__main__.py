@@ -12,6 +12,7 @@ from .history import (
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
     Result,
@@ -30,6 +31,7 @@ def main() -> int:
     profiles += f"; from {FIRST_HOSTILE_SEED} on, hostile members"
     profiles += f"; from {FIRST_UNAPPLIED_SEED} on, entries that one server cannot apply"
     profiles += f"; from {FIRST_REVOCATION_SEED} on, a revoked management token"
+    profiles += f"; from {FIRST_RECOVERY_SEED} on, a lost majority"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")

@@ -197,7 +197,7 @@ class Fleet:
         self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
         """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
-        self.snapshot_threshold = rng.choice([16, 16384])
+        self.snapshot_threshold = rng.choice([16, 16, 16, 16384])
         self._authority = Authority(folder)
         self._users = _Users(back_end)
         self._tasks: list[asyncio.Task[Any]] = []

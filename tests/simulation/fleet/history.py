@@ -15,6 +15,7 @@ from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
 from .clients import Clients
+from .commands import Commands, Recovery
 from .connections import Style
 from .copies import Copies
 from .datacenters import Datacenters, Federation
@@ -32,13 +33,29 @@ from .recorders import Recorders
 from .rights import Rights
 from .services import Services
 from .sessions import Sessions
+from .snapshots import Snapshots
 from .steps import KINDS, Kind
 from .tokens import Tokens
 from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
-PARTS: Final = (Operators, Faults, Disks, Power, Ranges, Keys, Clients, Tokens, Services, Watchers, Recorders, Sessions)
+PARTS: Final = (
+    Operators,
+    Faults,
+    Disks,
+    Power,
+    Snapshots,
+    Commands,
+    Ranges,
+    Keys,
+    Clients,
+    Tokens,
+    Services,
+    Watchers,
+    Recorders,
+    Sessions,
+)
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""
@@ -53,7 +70,10 @@ FIRST_UNAPPLIED_SEED: Final = 4_000_000
 """The fleets from this seed to `FIRST_REVOCATION_SEED` have one datacenter, and entries that one server cannot apply."""
 REVOCATION_PARTS: Final = (Operators, Faults, Management)
 FIRST_REVOCATION_SEED: Final = 5_000_000
-"""The fleets of this seed and all later ones have one datacenter, and revoke the configured management token."""
+"""The fleets from this seed to `FIRST_RECOVERY_SEED` have one datacenter, and revoke the configured management token."""
+RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys)
+FIRST_RECOVERY_SEED: Final = 6_000_000
+"""The fleets of this seed and all later ones have one datacenter without a range, and lose their majority for good."""
 CI_SEEDS: Final = range(6)
 """Seeds with one datacenter that each run of the suite has."""
 MIN_OPERATIONS: Final = 100
@@ -107,6 +127,8 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_RECOVERY_SEED:
+        return RECOVERY_PARTS
     if seed >= FIRST_REVOCATION_SEED:
         return REVOCATION_PARTS
     if seed >= FIRST_UNAPPLIED_SEED:
@@ -151,7 +173,9 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
         with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
             create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
-            fleet.has_range, result.trace, result.checked = seed % 2 == 0, fleet.trace, fleet.checked
+            # Only with four servers can the three replicas of a range move.
+            fleet.has_range = Ranges in list_parts(seed) and (seed % 2 == 0 or fleet.sizes["dc1"] == 4)
+            result.trace, result.checked = fleet.trace, fleet.checked
             fleet.style = _STYLES[seed % len(_STYLES)]
             fleet.parts = [part(fleet) for part in list_parts(seed)]
             with fleet.running():

@@ -54,7 +54,7 @@ class Power(Part):
 
     def _write_until_failure(self, rng: random.Random) -> bool:
         """Write a few keys, and return at the moment of the last response. Return whether that was an acknowledgement."""
-        prefix = rng.choice(["", "ranged/power/"]) if self.fleet.has_range else ""
+        prefix = rng.choice(["", "ranged/b/"]) if self.fleet.has_range else ""
         machines = [self.fleet.pick(rng) for _ in range(rng.randint(1, 3))]
 
         async def write() -> bool:

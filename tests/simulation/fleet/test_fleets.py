@@ -9,6 +9,7 @@ from .history import (
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
     MIN_FAULTS,
@@ -33,6 +34,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
+        *list_seeds(FIRST_RECOVERY_SEED, 0, 2),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
