@@ -19,6 +19,7 @@ def test_signal_ends_a_process_whose_start_is_blocked_in_a_thread(tmp_path: Path
     # To open a pipe without a writer blocks, as a hanging network disk does.
     os.mkfifo(log)
     with ExitStack() as stack:
+        stack.callback(log.unlink)
         stack.callback(agent.start().kill)
         until(log.with_name(f"{LOG_FILE}.lock").exists, "the server to open its log", START_SECONDS)
         agent.signal(signal.SIGTERM)
