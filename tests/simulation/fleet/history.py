@@ -71,7 +71,7 @@ FIRST_UNAPPLIED_SEED: Final = 4_000_000
 REVOCATION_PARTS: Final = (Operators, Faults, Management)
 FIRST_REVOCATION_SEED: Final = 5_000_000
 """The fleets from this seed to `FIRST_RECOVERY_SEED` have one datacenter, and revoke the configured management token."""
-RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys)
+RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys, Clients)
 FIRST_RECOVERY_SEED: Final = 6_000_000
 """The fleets of this seed and all later ones have one datacenter without a range, and lose their majority for good."""
 CI_SEEDS: Final = range(6)
