@@ -27,6 +27,7 @@ from .hostile import Hostile
 from .keys import Keys
 from .management import Management
 from .operators import Operators
+from .options import Options
 from .power import Power
 from .ranges import Ranges
 from .recorders import Recorders
@@ -54,6 +55,7 @@ PARTS: Final = (
     Services,
     Watchers,
     Recorders,
+    Options,
     Sessions,
 )
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
