@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from dnslib import RCODE
 
 from .faults import Faults
-from .fleet import Fleet, Machine, Part
+from .fleet import REQUEST_SECONDS, Fleet, Machine, Part
 from .model import CRITICAL, PASSING
 from .services import Target
 from .steps import fault, operation
@@ -26,6 +26,8 @@ _LOCAL_PATH: Final = "/v1/agent/metrics"
 """Path for which the agent itself checks the token."""
 _MANAGEMENT: Final = {"Policies": [{"Name": "global-management"}]}
 _TOKEN_TTL_SECONDS: Final = 5
+_HOLD_SECONDS: Final = 7
+"""Further time after which the query that confirms a token ends without a reply (docs/access-control.md)."""
 _STALE_TTL_SECONDS: Final = 5
 _LIFETIME_SECONDS: Final = 60
 """Shortest time after which a token can expire."""
@@ -45,7 +47,7 @@ class _Choice(NamedTuple):
 def _draw(rng: random.Random) -> _Choice:
     policy = rng.choice(["extend-cache", "extend-cache", "async-cache", "deny", "deny"])
     ttl = _TOKEN_TTL_SECONDS if policy == "deny" else rng.choice([_TOKEN_TTL_SECONDS, 30])
-    return _Choice(policy, ttl, *(rng.random() < chance for chance in (0.75, 0.5, 0.3, 0.3, 0.8, 0.7)))
+    return _Choice(policy, ttl, *(rng.random() < chance for chance in (0.75, 0.5, 0.35, 0.35, 0.8, 0.7)))
 
 
 class Options(Part):
@@ -53,10 +55,7 @@ class Options(Part):
         "warning in DNS",
         "warning hidden by only_passing",
         "bulk registration refused",
-        "token refused without servers",
-        "token kept without servers",
-        "old DNS answer without servers",
-        "SERVFAIL without servers",
+        "answers of an agent without servers",
         "expired token refused",
         "result held back by a threshold",
         "event received",
@@ -95,7 +94,9 @@ class Options(Part):
     def prepare(self) -> None:
         self._current = 0
         self._register(self.fleet.servers[0], [PASSING, PASSING, _WARNING, CRITICAL])
-        self.create_expiring_token(random.Random(0))
+        self._register(self.fleet.servers[0], [PASSING] * _INSTANCES, is_invalid=True)
+        for step in (self.create_expiring_token, self.run_check_with_thresholds, self.fire_event):
+            step(random.Random(self.fleet.create_id()))
 
     def close(self) -> None:
         self.fleet.run(self._target.set_up(False))
@@ -159,12 +160,12 @@ class Options(Part):
             assert found == expected, f"DNS on {machine} with {self._choices[machine]} returns {found} for {statuses}"
             self.count("warning hidden by only_passing" if only_passing else "warning in DNS", _WARNING in statuses)
 
-    @fault(2.5)
+    @fault(2)
     def ask_isolated_client(self, rng: random.Random) -> bool:
         """Cut a client agent off until its caches have expired, and check what it still answers."""
         fleet, name = self.fleet, f"{_SERVICE}.service.consul"
         clients = [each for each in fleet.list_sound() if not each.is_server]
-        if not clients or self._current is None or fleet.now() < fleet.patient_until:
+        if not clients or fleet.now() < fleet.patient_until:
             return False
         client = rng.choice(clients)
         choice, before = self._choices[client], fleet.run(client.resolve(name, "SRV"))
@@ -174,26 +175,27 @@ class Options(Part):
         others = [each for each in fleet.machines if each is not client]
         fleet.find_part(Faults).separate(client, others, rng.choice([fleet.back_end.links.cut, fleet.back_end.links.silence]))
         isolation = fleet.faults[-1]
-        fleet.sleep(_TOKEN_TTL_SECONDS + 1)
-        unknown = fleet.spawn(client.send("GET", _LOCAL_PATH, token=fleet.create_id()))
-        requests, lookup = [fleet.spawn(client.send("GET", path)) for path in paths], fleet.spawn(client.resolve(name, "SRV"))
-        fleet.run(asyncio.wait([unknown, *requests, lookup]))
-        fleet.end_fault(isolation)
+        fleet.sleep(_TOKEN_TTL_SECONDS + 1 + _HOLD_SECONDS * (choice.down_policy == "deny"))
         where, keeps_tokens = f"{client} with {choice} and without servers", choice.down_policy != "deny"
+        works = dict(zip(paths, (False, choice.has_http_cache and keeps_tokens, keeps_tokens), strict=True))
+        requests = {
+            path: fleet.spawn(client.send("GET", path, timeout=REQUEST_SECONDS if works[path] or path == _LOCAL_PATH else 2))
+            for path in paths
+        }
+        unknown = fleet.spawn(client.send("GET", _LOCAL_PATH, token=fleet.create_id(), timeout=2))
+        lookup = fleet.spawn(client.resolve(name, "SRV"))
+        fleet.run(asyncio.wait([unknown, *requests.values(), lookup]))
+        fleet.end_fault(isolation)
         assert unknown.result().status != 200, f"{where} accepts an unknown token"
-        for path, request, works in zip(
-            paths, requests, (False, keeps_tokens and choice.has_http_cache, keeps_tokens), strict=True
-        ):
-            assert (request.result().status == 200) == works, f"{where} answers {path} with {request.result()}"
-        self.count("token kept without servers" if keeps_tokens else "token refused without servers")
+        for path, request in requests.items():
+            assert (request.result().status == 200) == works[path], f"{where} answers {path} with {request.result()}"
+        self.count("answers of an agent without servers")
         after = lookup.result()
         assert after is not None, f"DNS on {where} does not respond"
         if not (choice.has_dns_cache or choice.serves_stale):
             assert after.header.rcode == RCODE.SERVFAIL, f"DNS on {where} answers {after}"
-            self.count("SERVFAIL without servers")
         elif keeps_tokens:
             assert {each.ttl for each in after.rr} == {_STALE_TTL_SECONDS * choice.serves_stale}, f"DNS on {where}: {after}"
-            self.count("old DNS answer without servers")
         return True
 
     # --- Tokens ------------------------------------------------------------------------------------------------------

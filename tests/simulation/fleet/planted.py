@@ -20,10 +20,12 @@ from discovery.model.errors import RequestFailed
 from discovery.model.filters import evaluation
 from discovery.model.methods import ACL_TOKEN_BATCH_READ
 from discovery.raft.core import Raft
+from discovery.server.execution import lock_delays
 from discovery.server.leader.access import AccessDuty
 from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
+from discovery.server.leader.session_timers import SessionTimers
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
 from discovery.server.replication.replica import Replica
 from discovery.state.graveyard import Graveyard
@@ -36,6 +38,7 @@ from discovery.telemetry import Metrics
 _CREATE_RAFT: Final = Raft.__init__
 _ADD_SERVICE: Final = services.LocalState.add_service
 _ITERATE_VERSIONS: Final = KeyVersions.iterate_after
+_RENEW: Final = SessionTimers.renew
 _STORE_POLICIES: Final = AclReplicator._store_policies
 _STORE_TOKENS: Final = AclReplicator._store_tokens
 _PASS_BARRIER: Final = ServerBackend.barrier
@@ -81,6 +84,11 @@ def _keep_key_at_old_lease(keyspace: Keyspace, pair: Pair) -> None:
         lease.keys[pair.key] = None
 
 
+def _start_timer_once(timers: SessionTimers, session: Any) -> None:
+    if session.id not in timers._timers:
+        _RENEW(timers, session)
+
+
 async def _agree(*arguments: object) -> bool:
     return True
 
@@ -123,6 +131,8 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "cache-ignores-changes": {(ResponseCache, "get"): lambda cache, key: cache._entries.get(key)},
     "transaction-not-undone": {(Changes, "undo_in_steps"): lambda changes: iter(())},
     "tree-leaves-no-tombstones": {(Graveyard, "add_tree"): lambda graveyard, prefix, keys: iter(())},
+    "lock-delay-too-short": {(lock_delays, "MAX_DELAY"): 0.5},
+    "renewal-keeps-old-timer": {(SessionTimers, "renew"): _start_timer_once},
     "follower-reports-unhealthy": {(Metrics, "_leader_gauge"): Metrics._gauge},
     "etcd-reads-own-copy": {(ServerBackend, "barrier"): _pass_barrier_once},
     "etcd-lease-keeps-moved-key": {(Keyspace, "add"): _keep_key_at_old_lease},

@@ -11,11 +11,13 @@ import math
 import random
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tests.cluster.virtual_agents import list_children
 from tests.simulation.linearizability import is_linearizable
 
+from .faults import Faults
 from .fleet import NO_RESPONSE, REFUSED, Fleet, Machine, Part, Response
 from .operators import FAILOVER_SECONDS, QUIET_SECONDS
 from .steps import fault
@@ -29,6 +31,8 @@ _CHECK_TTL_SECONDS: Final = 3
 _REQUEST_SECONDS: Final = 4.0
 _LATE_SECONDS: Final = 1.0
 """Time by which an expiry, a release in a range or the end of a lock-delay may be late without a fault."""
+_CATCH_UP_SECONDS: Final = 5.0
+"""Time after its start in which a replica may take new entries for those that it had before."""
 _TICK_SECONDS: Final = 1e-8
 """Added to the time for each `tick`, to order the calls of one moment."""
 _ROUNDING_SECONDS: Final = 0.01
@@ -110,11 +114,15 @@ class _Operation:
     value: str = ""
     result: object = None
     is_calm: bool = False
-    may_skip_delay: bool = False
+    forgotten_at: float = 0.0
+    """Last time before the response at which a replica may have lost its lock-delays."""
 
     @property
     def known(self) -> bool:
         return self.returned < math.inf
+
+    def may_skip_delay(self, lost_by: _Session) -> bool:
+        return self.forgotten_at > lost_by.earliest_end - _CATCH_UP_SECONDS
 
     def __repr__(self) -> str:
         session = self.session.id[:8] if self.session else ""
@@ -139,8 +147,10 @@ class _Operation:
         if is_holder:
             return True, lock._replace(value=self.value)
         # The leader cannot delay a lock behind a holder whose own lock is not committed yet (docs/keys.md).
-        must_wait = not self.may_skip_delay and self.called > lock.granted_at
-        is_early = must_wait and lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay
+        is_early = (
+            lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay and not self.may_skip_delay(lost_by)
+        )
+        is_early &= self.called > lock.granted_at
         return not is_taken and not is_early, _Lock(self.session.id, lock.index + 1, self.value, lost_by, self.returned)
 
 
@@ -171,6 +181,8 @@ class Sessions(Part):
         super().__init__(fleet)
         self._workers: list[asyncio.Task[None]] = []
         self._is_working = False
+        self._replicas: tuple[float, int, list[object]] = 0.0, 0, []
+        """Time of the last sample, the number of received snapshots, and the range processes."""
         self._begin_period()
 
     def _begin_period(self) -> None:
@@ -182,19 +194,28 @@ class Sessions(Part):
         self._transfers: list[float] = []
         self._restored: float = math.inf
         """`tick` before the first restore."""
-        self._replicas = self._describe_replicas()
+        self._gaps: list[tuple[float, float, bool]] = []
+        """Times between which a replica has started or received a snapshot, and whether it was only one of a range.
 
-    def _describe_replicas(self) -> tuple[int, list[object]]:
-        """Return the number of received snapshots, and the range processes."""
-        snapshots = sum(machine.log().count(_INSTALLED) for machine in (*self.fleet.machines, *self.fleet.retired))
-        return snapshots, [child for server in self.fleet.servers for child in list_children(server)]
+        Such a replica does not know the lock-delays that were running then.
+        """
+
+    def _sample_replicas(self) -> None:
+        fleet, (sampled_at, old_snapshots, old_processes) = self.fleet, self._replicas
+        snapshots = sum(machine.log().count(_INSTALLED) for machine in (*fleet.machines, *fleet.retired))
+        processes: list[object] = [child for server in fleet.servers if server.process for child in list_children(server)]
+        if (snapshots, processes) != (old_snapshots, old_processes):
+            self._gaps.append((sampled_at, fleet.now(), snapshots == old_snapshots))
+        self._replicas = fleet.now(), snapshots, processes
 
     def configure(self, machine: Machine) -> None:
         if machine.is_server:
             machine.config["session_ttl_min"] = "1s"
 
     def before_start(self, machine: Machine) -> None:
-        self._starts.setdefault(machine, self.fleet.now())
+        self._starts.setdefault(machine, now := self.fleet.now())
+        if machine.is_server:
+            self._gaps.append((now, now, False))
 
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
         self._restored = min(self._restored, called)
@@ -202,6 +223,7 @@ class Sessions(Part):
     # --- Workers -----------------------------------------------------------------------------------------------------
 
     def after_step(self) -> None:
+        self._sample_replicas()
         if self._is_working:
             return
         fleet, self._is_working = self.fleet, True
@@ -324,14 +346,31 @@ class Sessions(Part):
                 return
             await asyncio.sleep(1)
 
-    @fault(1)
+    def _find_holder(self, machine: Machine, key_number: int = 0) -> _Session | None:
+        self.after_step()
+        holder = self.fleet.run(self._read(machine, list(self._reads)[key_number]))
+        return next((each for each in self._sessions if each.id == holder), None)
+
+    @fault(1.5)
+    def cut_off_holder(self, rng: random.Random) -> bool:
+        """Replace all faults by the silence of the agent of a holder, and wait until it has lost its lock."""
+        fleet = self.fleet
+        session = self._find_holder(fleet.pick(rng), rng.choice([0, -1]))
+        if session is None or session.machine not in fleet.machines or fleet.damaged - {session.machine}:
+            return False
+        while fleet.faults:
+            fleet.end_fault(fleet.faults[0])
+        fleet.find_part(Faults).separate(session.machine, [], fleet.back_end.links.silence)
+        fleet.faults[-1].is_total = True
+        fleet.retry(partial(self.check_available, rng.choice(fleet.list_sound())), FAILOVER_SECONDS)
+        return True
+
+    @fault(2)
     def change_leader_in_lock_delay(self, rng: random.Random) -> bool:
         """Destroy the session of a holder, as operators do, and transfer the leadership at once."""
         fleet, machine = self.fleet, self.fleet.pick(rng)
-        self.after_step()
-        holder = fleet.run(self._read(machine, next(iter(self._reads))))
-        session = next((each for each in self._sessions if each.id == holder and each.delay), None)
-        if session is None:
+        session = self._find_holder(machine)
+        if session is None or not session.delay:
             return False
         session.calls.append(fleet.run(self._send(machine, "destroy", f"session/destroy/{session.id}")))
         fleet.has_had_outage = True
@@ -379,6 +418,7 @@ class Sessions(Part):
         self.count("cut-off holder lost its session", sum(not each.list_calls("destroy") for each in lost.values()))
 
     def check_history(self) -> None:
+        self._sample_replicas()
         for call in self._calls:
             if call.tick > self._restored:
                 call.response, call.is_calm = _UNKNOWN, False
@@ -455,11 +495,7 @@ class Sessions(Part):
     def _check_lock(self, key: str) -> None:
         is_ranged = not key.startswith(self.fleet.prefixes[0])
         calm_until = self._find_last_calm()
-        # A replica knows no delays from before its start, or from a snapshot. A range process may also start alone.
-        forgotten_at = min((time for machine, time in self._starts.items() if machine.is_server), default=math.inf)
-        snapshots, processes = self._describe_replicas()
-        if snapshots > self._replicas[0] or (is_ranged and processes != self._replicas[1]):
-            forgotten_at = calm_until
+        gaps = [(start, end) for start, end, is_of_range in self._gaps if is_ranged or not is_of_range]
         reads = [call for call in self._reads[key] if call.response.status in (200, 404)]
         history = [_Operation("read", call.called, call.returned, result=_decode(call.response)) for call in reads]
         for session in [each for each in self._sessions if each.key == key]:
@@ -472,7 +508,7 @@ class Sessions(Part):
                     call.value,
                     call.response.json() if call.is_ok else None,
                     call.is_calm,
-                    call.returned > forgotten_at,
+                    max((end for start, end in gaps if start < call.returned), default=0),
                 )
                 for call in session.list_calls("acquire", "release")
                 if not call.misses_session
@@ -503,7 +539,7 @@ class Sessions(Part):
                 continue
             if holder is not None and holder is not each.session:
                 self.count("key deleted with its session", holder.behavior == "delete")
-                if holder.delay and not each.may_skip_delay:
+                if holder.delay and not each.may_skip_delay(holder):
                     self.count(f"lock {'in a range ' * is_ranged}taken after a lock-delay")
                     has_changed = any(0 < time - holder.earliest_end < holder.delay for time in self._transfers)
                     self.count("lock-delay across a change of leader", has_changed)
