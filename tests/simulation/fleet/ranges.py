@@ -45,6 +45,11 @@ class Ranges(Part):
             fleet.prefixes.append(_GROUPS[0])
             fleet.retry(self.check_converged, HEALING_SECONDS)
 
+    @property
+    def has_moved(self) -> bool:
+        """Whether keys or replicas may have moved without a fault."""
+        return bool(self._boundaries) or self._has_drained
+
     def _list(self) -> Any:
         return self.fleet.call(self.fleet.servers[0], "GET", f"{_PATH}/list")
 

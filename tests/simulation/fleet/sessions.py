@@ -18,8 +18,9 @@ from tests.cluster.virtual_agents import list_children
 from tests.simulation.linearizability import is_linearizable
 
 from .faults import Faults
-from .fleet import NO_RESPONSE, REFUSED, Fleet, Machine, Part, Response
+from .fleet import NO_RESPONSE, REFUSED, REQUEST_SECONDS, Fleet, Machine, Part, Response
 from .operators import FAILOVER_SECONDS, QUIET_SECONDS
+from .ranges import Ranges
 from .steps import fault
 
 _NAME: Final = "worker"
@@ -28,7 +29,7 @@ _WORKERS: Final = 4
 _TTL_FACTOR: Final = 2
 """As in Consul, a session expires after twice its TTL."""
 _CHECK_TTL_SECONDS: Final = 3
-_REQUEST_SECONDS: Final = 4.0
+_OUTAGE_REQUEST_SECONDS: Final = 4.0
 _LATE_SECONDS: Final = 1.0
 """Time by which an expiry, a release in a range or the end of a lock-delay may be late without a fault."""
 _CATCH_UP_SECONDS: Final = 5.0
@@ -244,7 +245,8 @@ class Sessions(Part):
         call = _Call(kind, self._read_clock(), body.decode() if isinstance(body, bytes) else "")
         self._calls.append(call)
         method = "GET" if kind in ("read", "list", "info") else "PUT"
-        call.response = await machine.send(method, f"/v1/{path}", body, timeout=_REQUEST_SECONDS)
+        timeout = _OUTAGE_REQUEST_SECONDS if self.fleet.has_had_outage else REQUEST_SECONDS
+        call.response = await machine.send(method, f"/v1/{path}", body, timeout=timeout)
         call.returned, call.tick, call.is_calm = self._read_clock(), self.fleet.tick(), not self.fleet.has_had_outage
         return call
 
@@ -494,7 +496,9 @@ class Sessions(Part):
 
     def _check_lock(self, key: str) -> None:
         is_ranged = not key.startswith(self.fleet.prefixes[0])
-        calm_until = self._find_last_calm()
+        # A move postpones releases, and a new replica starts old lock-delays again.
+        has_moved = is_ranged and self.fleet.find_part(Ranges).has_moved
+        calm_until = 0 if has_moved else self._find_last_calm()
         gaps = [(start, end) for start, end, is_of_range in self._gaps if is_ranged or not is_of_range]
         reads = [call for call in self._reads[key] if call.response.status in (200, 404)]
         history = [_Operation("read", call.called, call.returned, result=_decode(call.response)) for call in reads]
@@ -507,7 +511,7 @@ class Sessions(Part):
                     session,
                     call.value,
                     call.response.json() if call.is_ok else None,
-                    call.is_calm,
+                    call.is_calm and not has_moved,
                     max((end for start, end in gaps if start < call.returned), default=0),
                 )
                 for call in session.list_calls("acquire", "release")
