@@ -350,7 +350,11 @@ class Sessions(Part):
 
     def _find_holder(self, machine: Machine, key_number: int = 0) -> _Session | None:
         self.after_step()
-        holder = self.fleet.run(self._read(machine, list(self._reads)[key_number]))
+        for _ in range(5):
+            # Wait for a free lock to be taken, but not for an outage to end.
+            if (holder := self.fleet.run(self._read(machine, list(self._reads)[key_number]))) != "":
+                break
+            self.fleet.sleep(0.5)
         return next((each for each in self._sessions if each.id == holder), None)
 
     @fault(1.5)
