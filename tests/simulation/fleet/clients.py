@@ -122,7 +122,7 @@ class Clients(Background):
         rng = self.rng
         mode = rng.choice(_MODES) if mode is None else mode
         if directory.has_catalog and rng.random() < 0.6:
-            return Verb("lookup", ""), rng.choice([mode, mode, "cached", "dns"])
+            return Verb("lookup", ""), rng.choice([mode, mode, "cached", "dns", "dns"])
         form = rng.choice(["", "", "", "raw", "recurse", "recurse", "keys", "keys&separator=/"])
         verb = Verb("find", rng.choice(_KEYS)) if form in ("", "raw") else Verb("get-tree", rng.choice(_TREES))
         return verb, "&".join(filter(None, [form, mode]))
@@ -174,7 +174,7 @@ class Clients(Background):
         requests = await watchers
         if self.fleet.now() > deadline or any(each.index <= first.index for each in requests):
             self.complain(f"a blocking query has not returned with a change: {requests}")
-        self.count("shared blocking query", not self.fleet.has_had_outage)
+        self.count("shared blocking query", all(each.index > first.index for each in requests))
 
     async def _follow_leader(self, directory: Directory) -> None:
         response = await self.fleet.pick(self.rng).send("GET", "/v1/status/leader", timeout=0.5)
@@ -275,7 +275,7 @@ class Clients(Background):
         else:
             request.returned, request.shown = self.fleet.tick(), [{"Value": record.rdata.port} for record in answer.rr]
             request.text = f"DNS on {machine}: {request.shown}"
-            self.count("lookup over UDP", len(answer.rr))
+            self.count("lookup over UDP")
         return request
 
     async def _write(self, directory: Directory, verb: Verb | None = None, machine: Machine | None = None) -> None:

@@ -122,6 +122,7 @@ class Tokens(Background):
                 response = await machine.send(method, path, token=token.secret)
                 text = f"{method} {path} on {machine} with {token}: {response.status} {response.body[:100]!r}"
                 assert (response.status in (200, 404)) == token.is_valid, text
+                self.count("probe with a valid token" if token.is_valid else "probe with a revoked token")
 
         async def probe_all() -> None:
             for error in await asyncio.gather(*map(probe, machines), return_exceptions=True):
