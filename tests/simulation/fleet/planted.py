@@ -30,6 +30,7 @@ from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
 from discovery.server.replication.replica import Replica
 from discovery.state.graveyard import Graveyard
 from discovery.state.key_versions import KeyVersions
+from discovery.state.snapshot import Snapshot
 from discovery.state.tables import Changes, KeyChange
 from discovery.storage.files import LargeFile
 from discovery.storage.log import LogStore
@@ -45,6 +46,7 @@ _PASS_BARRIER: Final = ServerBackend.barrier
 _ADD_PAIR: Final = Keyspace.add
 _CONFIGURE_LOG: Final = LogStore._configure
 _PERSIST: Final = Replica._persist
+_READ_ROWS: Final = Snapshot.rows
 
 
 def _sync_only_at_checkpoints(log: LogStore) -> None:
@@ -138,6 +140,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "etcd-lease-keeps-moved-key": {(Keyspace, "add"): _keep_key_at_old_lease},
     "log-not-synced": {(LogStore, "_configure"): _sync_only_at_checkpoints},
     "snapshot-not-synced": {(LargeFile, "_sync"): LargeFile.flush},
+    "snapshot-lacks-table": {(Snapshot, "rows"): lambda snapshot, name: () if "queries" in name else _READ_ROWS(snapshot, name)},
     "follower-replies-before-write": {(Replica, "_persist"): _reply_before_write},
 }
 """Replacements by owner and attribute, for each name."""
