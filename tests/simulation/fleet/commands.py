@@ -129,6 +129,8 @@ class Recovery(Part):
         lost = [fleet.find_part(Faults).delete_data(each, keeps_id=rng.random() < 0.5) for each in others]
         fleet.sleep(1)
         stopped = fleet.stop(survivor, rng.choice([signal.SIGKILL, signal.SIGTERM]))
+        for part in fleet.parts:
+            part.on_majority_lost()
         if rng.random() < 0.5:
             result = run("operator", "recover", "-yes", str(survivor.data_dir))
             assert result.code == 0, f"operator recover: {result}"

@@ -340,6 +340,9 @@ class Etcd(Part):
         returned = self.fleet.tick() if is_certain else math.inf
         self._model.restores.append(Restore(saved_from, saved_until, called, returned, is_certain))
 
+    def on_majority_lost(self) -> None:
+        self._model.recoveries.append(self._seen)
+
     def _require(self, server: Machine, method: str, request: Any) -> None:
         call = self.fleet.run(self._call(method, request, server=server))
         assert call.response, f"etcd's API fails: {call}"

@@ -4,8 +4,8 @@ One watcher of all keys records the events of each revision, which gives the sta
 each revision must be the exact effect of an acknowledged write, of a write without a response, or of the end of a lease. Each
 answer names its revision, so it can be compared with that state, and needs no search for an order.
 
-A restore continues at a much higher revision, called a base here. The watcher may miss the last revisions before it, and
-answers from those are not checked.
+A restore or a recovery continues at a much higher revision, called a base here. The watcher may miss the last revisions before
+it, and answers from those are not checked.
 """
 
 import math
@@ -23,6 +23,8 @@ SORTED_FIELDS: Final = ("key", "version", "create_revision", "mod_revision", "va
 COMPARED_FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 _KEY_METHODS: Final = ("Range", "Put", "DeleteRange", "Txn")
 _DESCEND: Final = 2
+_RECOVERY_STEP: Final = 10**9 + 1
+"""What a recovery adds to the revision."""
 
 
 @dataclass(eq=False)
@@ -154,13 +156,15 @@ def _list_attached(state: State, lease: int) -> list[Any]:
 
 
 class Model:
-    """The clients fill `calls`, `deliveries` and `restores`. `count` gets the situations that `check` meets."""
+    """The clients fill the public lists. `count` gets the situations that `check` meets."""
 
     def __init__(self, count: Callable[[str], None]) -> None:
         self._count = count
         self.calls: list[Call] = []
         self.deliveries: list[Delivery] = []
         self.restores: list[Restore] = []
+        self.recoveries: list[int] = []
+        """Highest revision that clients had seen before each recovery of a lost majority."""
         self.revision = 1
         """Last revision of the record."""
         self.states: dict[int, State] = {1: {}}
@@ -362,12 +366,18 @@ class Model:
         return max((each.revision for each in self.calls if each.response and each.returned < tick), default=1)
 
     def _check_restores(self) -> None:
-        assert len(self._bases) <= len(self.restores), f"the history is lost without a restore, before {self._bases}"
+        causes = len(self.restores) + len(self.recoveries)
+        assert len(self._bases) <= causes, f"the history is lost without a restore, before {self._bases}"
+        assert max(self.recoveries, default=0) < max(self._bases, default=1), "a recovery has not raised the revision"
         for restore in self.restores:
             is_done = not restore.is_certain or self._find_floor(restore.called) < max(self._bases, default=0)
             assert is_done, f"the revision was not raised by {restore}"
         backups = [self._list_states(self._find_floor(each.saved_from), each.saved_until) for each in self.restores]
         for base in self._bases:
+            survived = base - _RECOVERY_STEP
+            if any(0 <= survived - seen < 1000 for seen in self.recoveries):
+                assert self.states[base] == self.states.get(survived, self.states[base]), f"a recovery changes the keys at {base}"
+                continue
             is_saved = any(states is None or self.states[base] in states for states in backups)
             assert is_saved, f"no backup has the keys of revision {base}: {self.states[base]}"
 

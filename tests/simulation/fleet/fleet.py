@@ -146,6 +146,9 @@ class Part:
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
         """Reset the model to a result of `describe_state`. `called` is the `tick` before the request."""
 
+    def on_majority_lost(self) -> None:
+        """Note that all servers are stopped, and that one will continue alone with all acknowledged writes."""
+
     def recover(self) -> None:
         """Do what the documentation asks of operators after the faults have ended."""
 
