@@ -130,7 +130,7 @@ def count_faults(counts: Counter[str]) -> int:
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
     if seed >= FIRST_RECOVERY_SEED:
-        return RECOVERY_PARTS
+        return (*RECOVERY_PARTS, Etcd) if seed % 3 else RECOVERY_PARTS
     if seed >= FIRST_REVOCATION_SEED:
         return REVOCATION_PARTS
     if seed >= FIRST_UNAPPLIED_SEED:
