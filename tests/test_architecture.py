@@ -58,7 +58,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 """Modules and folders inside a package. Each may import only those to its right."""
 
 PURE = (
-    "acl", "gossip", "model", "raft", "state", "wire",
+    "acl", "gossip", "model", "raft", "state", "wire", "local.diff", "local.entries", "local.order",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip

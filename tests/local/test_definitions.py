@@ -3,6 +3,7 @@
 import pytest
 
 from discovery.local import definitions as d
+from discovery.local.entries import FILE, REMOTE
 from discovery.local.settings import Settings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
@@ -53,7 +54,7 @@ INVALID_SERVICES = [
 @pytest.mark.parametrize(("spec", "text"), INVALID_SERVICES)
 def test_invalid_services_are_refused_with_consul_error(spec: ServiceSpec, text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        d.validate_service(spec, d.REMOTE)
+        d.validate_service(spec, REMOTE)
     assert (caught.value.text, caught.value.status) == (text, 400)
 
 
@@ -73,7 +74,7 @@ INVALID_CHECKS = [
 @pytest.mark.parametrize(("check", "text"), INVALID_CHECKS)
 def test_invalid_checks_are_refused_with_consul_error(check: CheckSpec, text: str) -> None:
     with pytest.raises(InvalidRequest, match=r"^Invalid check: ") as caught:
-        d.validate_checks([check], d.REMOTE)
+        d.validate_checks([check], REMOTE)
     assert caught.value.text == f"Invalid check: {text}"
 
 
@@ -95,10 +96,10 @@ def test_valid_checks_are_accepted(check: CheckSpec) -> None:
 def test_unknown_check_status_is_refused_only_over_api() -> None:
     check = CheckSpec(ttl=SECOND, status="blue")
     with pytest.raises(InvalidRequest, match="Status for checks must 'passing', 'warning', 'critical'"):
-        d.validate_checks([check], d.REMOTE)
+        d.validate_checks([check], REMOTE)
     with pytest.raises(InvalidRequest, match="Bad check status"):
-        d.validate_standalone_check(CheckSpec(name="c", ttl=SECOND, status="blue"), d.REMOTE)
-    d.validate_checks([check], d.FILE)
+        d.validate_standalone_check(CheckSpec(name="c", ttl=SECOND, status="blue"), REMOTE)
+    d.validate_checks([check], FILE)
 
 
 REMOTE_REFUSED = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
@@ -110,12 +111,12 @@ FILE_REFUSED = (
 @pytest.mark.parametrize(
     ("source", "anywhere", "files", "refused"),
     [
-        (d.REMOTE, False, False, REMOTE_REFUSED),
-        (d.REMOTE, False, True, REMOTE_REFUSED),
-        (d.REMOTE, True, False, None),
-        (d.FILE, False, False, FILE_REFUSED),
-        (d.FILE, False, True, None),
-        (d.FILE, True, False, None),
+        (REMOTE, False, False, REMOTE_REFUSED),
+        (REMOTE, False, True, REMOTE_REFUSED),
+        (REMOTE, True, False, None),
+        (FILE, False, False, FILE_REFUSED),
+        (FILE, False, True, None),
+        (FILE, True, False, None),
     ],
 )
 @pytest.mark.parametrize("check", [CheckSpec(args=["x"]), CheckSpec(script_args=["x"]), CheckSpec(docker_container_id="c")])

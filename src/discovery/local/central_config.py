@@ -21,8 +21,7 @@ from discovery.model.requests import ConfigEntryQuery
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .definitions import FILE
-from .entries import ServiceEntry
+from .entries import FILE, ServiceEntry
 from .persist import Folder, SavedDefaults
 from .settings import Settings
 

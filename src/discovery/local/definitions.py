@@ -35,12 +35,8 @@ from discovery.model.service_rules import (
 )
 from discovery.model.virtual_ips import without_virtual_ips
 
+from .entries import FILE, REMOTE
 from .settings import Settings
-
-FILE: Final = "file"
-REMOTE: Final = "remote"
-LOCAL: Final = "local"
-"""Sources of definitions: a configuration file, the API, or the agent itself."""
 
 _INVALID_CHECK: Final = {FILE: "Check is not valid: ", REMOTE: "Invalid check: "}
 

@@ -1,6 +1,6 @@
 """Entries of the agent's local state: services and checks, with their source and token."""
 
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -8,6 +8,11 @@ from discovery.model.agent import AgentProxy, AgentService
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
+
+FILE: Final = "file"
+REMOTE: Final = "remote"
+LOCAL: Final = "local"
+"""Sources of definitions: a configuration file, the API, or the agent itself."""
 
 
 class Runner(Protocol):

@@ -23,7 +23,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .checks.http_request import HttpError, parse_url
 from .checks.open_connection import DialError, split_address
-from .definitions import FILE
+from .entries import FILE
 from .persist import Folder, SavedPort
 from .registry import Registry
 from .settings import Settings

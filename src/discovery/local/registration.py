@@ -14,7 +14,6 @@ from discovery.model.sizes import describe_excess
 from discovery.telemetry import fields
 
 from .definitions import (
-    FILE,
     assign_check_id,
     create_node_service,
     find_mistakes,
@@ -25,7 +24,7 @@ from .definitions import (
     validate_service,
     validate_standalone_check,
 )
-from .entries import CheckEntry, ServiceEntry
+from .entries import FILE, CheckEntry, ServiceEntry
 from .settings import Settings
 from .sidecar import create_sidecar, sidecar_id
 

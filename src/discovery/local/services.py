@@ -49,9 +49,6 @@ from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
 from .definitions import (
-    FILE,
-    LOCAL,
-    REMOTE,
     STATUSES,
     assign_check_id,
     create_node_service,
@@ -59,7 +56,7 @@ from .definitions import (
 )
 from .diff import normalize_service
 from .draining import DrainTimers
-from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
+from .entries import FILE, LOCAL, REMOTE, Change, CheckEntry, Runner, ServiceEntry, is_proxy
 from .exposed_checks import ExposedChecks
 from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names
 from .registration import (

@@ -5,8 +5,7 @@ compares the local state with this view and pushes the differences at once. Seve
 together. About once a minute, a full sync reads the catalog again, to find changes that others have made there. If a push
 fails, the view keeps its old content or marks the record as unknown, so that the next push repeats it.
 
-The catalog must never show an instance as healthier than the agent does. So a service is registered in one request with its
-checks, and an instance whose failure the servers do not accept is withdrawn with the agent's own token.
+`order.py` decides which updates a push sends, and in which order. This module has the schedule and makes the calls.
 
 Source: Consul documentation, "anti-entropy". The intervals are Consul's.
 """
@@ -15,10 +14,9 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
-from contextlib import suppress
-from itertools import islice
-from typing import Final, TypeVar
+from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import closing, suppress
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -29,19 +27,13 @@ from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, applies_to, build_marker_prefix, parse_marker
 from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, get_kind
-from discovery.model.identifiers import FoldedDict, fold
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import FoldedDict
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import (
-    CONSUL_SERVICE,
     CRITICAL,
-    NODE_MAINTENANCE,
-    PASSING,
     SERF_CHECK_ID,
     DirEntry,
-    HealthCheck,
-    Node,
-    NodeService,
 )
 from discovery.model.requests import (
     DeregisterRequest,
@@ -53,22 +45,9 @@ from discovery.model.requests import (
 from discovery.tasks import keep_running, report_failure, runtime, start_task
 from discovery.telemetry import Counter, Metrics, fields
 
-from .definitions import FILE
-from .diff import (
-    CatalogView,
-    NodeIdentity,
-    SyncPlan,
-    as_uncertain,
-    hides_failure,
-    is_in_catalog,
-    is_other_instance,
-    is_recovery,
-    may_fail,
-    normalize_check,
-    normalize_service,
-    plan_sync,
-)
-from .entries import Change, CheckEntry, ServiceEntry
+from .diff import CatalogView, NodeIdentity, normalize_check, normalize_service
+from .entries import Change
+from .order import Batch, Outcome, PushAbandoned, Steps, SyncOrder, Update, Withdrawn, list_checks
 from .services import LocalState
 
 _log = logging.getLogger(__name__)
@@ -94,16 +73,9 @@ _WAIT_BURST: Final = 100
 """Limit for such waits. Thousands of registrations in a row take three times as long if each needs a sync of its own."""
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
-_MAX_CONCURRENT_PUSHES: Final = 32
-_MAX_REJECTED_SYNCS: Final = 5
-"""Full syncs in a row that can read but not write, after which a failed registration no longer delays other updates."""
 
-
+T = TypeVar("T")
 _Update = TypeVar("_Update", RegisterRequest, DeregisterRequest)
-
-
-class PushFailed(Exception):
-    """Failed update of the catalog, which the syncer will retry."""
 
 
 def scale_factor(nodes: int) -> int:
@@ -138,27 +110,20 @@ class Syncer:
         self._local = local
         self._find_removal_refusal = find_removal_refusal
         self._delegate = delegate
-        self._identity = identity
         self._tokens = tokens
         self._cluster_size = cluster_size
         self._update_interval = check_update_interval
         self._metrics = metrics
         self._rng = rng
         self._wall = wall_clock
-        self._catalog = CatalogView()
         self._on_synced_while_failed = on_synced_while_failed
-        self._tokens_of_services: FoldedDict[str] = FoldedDict()
-        self._tokens_of_checks: FoldedDict[str] = FoldedDict()
-        """Tokens with which this agent has registered the records, or may have done so."""
-        self._refused: dict[tuple[str, ...], RegisterRequest | DeregisterRequest] = {}
+        self._refused: dict[tuple[str, ...], Update] = {}
         """Updates that ACLs have denied since the last full sync, by subject and token."""
         self._errors: list[DiscoveryError] = []
         """Other errors of the running push."""
-        self._rejected_syncs = 0
-        """Full syncs in a row that could read but not write. Without one, an error may be due to an election or an outage."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
+        self._order = SyncOrder(identity, local.service_entries, local.check_entries, local.check_ids_of, tokens, self._deferrals)
         self._wake = asyncio.Event()
-        self._dirty = False
         self._full_sync_at = 0.0
         self._confirm_until = 0.0
         self._late_updates_until = 0.0
@@ -184,7 +149,7 @@ class Syncer:
         # An earlier run of the agent may have registered them.
         for key, entry in self._local.service_entries.items():
             if not self._local.is_refused(key):
-                self._tokens_of_services[key] = self._choose_token(entry)
+                self._order.tokens_of_services[key] = self._order.choose_token(entry)
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
         _log.info("started state syncer", extra=fields(services=len(self._local.service_entries)))
@@ -222,7 +187,7 @@ class Syncer:
 
         The agent must remain usable without servers. So the wait is short, and after one timeout there is none until they reply.
         """
-        if not self._dirty or self._is_stalled or not self._wait_limit.try_acquire(asyncio.get_running_loop().time()):
+        if not self._order.is_dirty or self._is_stalled or not self._wait_limit.try_acquire(asyncio.get_running_loop().time()):
             return
         try:
             async with asyncio.timeout(_MAX_WAIT_SECONDS):
@@ -248,7 +213,7 @@ class Syncer:
 
     def set_identity(self, identity: NodeIdentity) -> None:
         """Replace the node entry. The next sync copies it to the catalog."""
-        self._identity = identity
+        self._order.identity = identity
 
     # --- Schedule ----------------------------------------------------------------------------------------------------
 
@@ -258,7 +223,7 @@ class Syncer:
             return
         if change.check_id:
             self._cancel_deferral(change.check_id)
-        self._dirty = True
+        self._order.is_dirty = True
         self._wake.set()
 
     def _defer_output(self, check_id: str) -> None:
@@ -268,7 +233,7 @@ class Syncer:
 
     def _on_defer_timeout(self, check_id: str) -> None:
         self._cancel_deferral(check_id)
-        self._dirty = True
+        self._order.is_dirty = True
         self._wake.set()
 
     def _cancel_deferral(self, check_id: str) -> None:
@@ -283,7 +248,7 @@ class Syncer:
             ended, self._next_sync_ended = self._next_sync_ended, asyncio.Event()
             try:
                 await (self._full_sync() if is_full_sync else self._push())
-            except (DiscoveryError, PushFailed) as error:
+            except DiscoveryError as error:
                 # One failure is normal while the cluster starts or elects a leader.
                 level = logging.WARNING if self._failures else logging.INFO
                 _log.log(level, "failed to sync changes", extra=fields(error=error))
@@ -303,16 +268,15 @@ class Syncer:
                         self._local.tag_overrides.forget_unconfirmed()
                     self._schedule_full_sync(_MAX_RETRY_SECONDS if expects_late_updates else _FULL_SYNC_SECONDS)
             ended.set()
-            if not self._dirty:
+            if not self._order.is_dirty:
                 # A full sync also pushes the changes that were made while it read the catalog.
                 self._next_sync_ended.set()
                 self._next_sync_ended = asyncio.Event()
 
-    def _has_waited_for_first_leader(self, error: Exception, started: float) -> bool:
+    def _has_waited_for_first_leader(self, error: DiscoveryError, started: float) -> bool:
         """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""
         waited_seconds = asyncio.get_running_loop().time() - started
-        kind = get_kind(error.__cause__ if isinstance(error, PushFailed) else error)
-        return not self._synced_once.is_set() and kind is ErrorKind.NO_LEADER and waited_seconds >= _FIRST_RETRY_SECONDS
+        return not self._synced_once.is_set() and error.kind is ErrorKind.NO_LEADER and waited_seconds >= _FIRST_RETRY_SECONDS
 
     def _schedule_retry(self) -> None:
         self._schedule_full_sync(min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16)))
@@ -333,7 +297,7 @@ class Syncer:
             if not self._pauses:
                 if loop.time() >= self._full_sync_at:
                     return True
-                if self._dirty:
+                if self._order.is_dirty:
                     return False
             self._wake.clear()
             try:
@@ -351,16 +315,15 @@ class Syncer:
         try:
             # A server without a first leader refuses a stale read, but holds any other read until the election.
             view, failed_at = await self._read_catalog(allow_stale=self._synced_once.is_set())
-            if self._synced_once.is_set() and self._plan(view) != self._plan():
+            if self._synced_once.is_set() and self._order.plan(view) != self._order.plan():
                 # A follower may lack this agent's last update. Its older status would then seem to need no correction.
                 view, failed_at = await self._read_catalog(allow_stale=False)
                 self._report_foreign_records(view)
-            self._catalog = view
         except DiscoveryError as error:
-            self._rejected_syncs = 0
+            self._order.rejected_syncs = 0
             if is_refusal(error):
                 # The tokens of the services may still be valid.
-                self._add_unreadable()
+                self._order.add_unreadable()
                 await self._push()
             raise
         if failed_at:
@@ -368,26 +331,23 @@ class Syncer:
         if failed_at not in (0, self._failed_at):
             # A new leader that has not heard of this node's return deregisters it.
             self._failed_at, self._confirm_until = failed_at, asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
-        missing = FoldedDict((key, None) for key in self._local.service_entries if key not in self._catalog.services)
-        for key, entry in self._local.service_entries.items():
-            if (remote := self._catalog.services.get(key)) is not None and fold(remote.service) == fold(entry.service.service):
-                self._tokens_of_services.setdefault(key, "")
-        self._add_unreadable()
+        missing = FoldedDict((key, None) for key in self._local.service_entries if key not in view.services)
+        self._order.replace_view(view)
         if missing:
             await self._remove_deregistered_everywhere(missing)
         try:
             await self._push()
         finally:
-            self._rejected_syncs = self._rejected_syncs + 1 if self._errors else 0
+            self._order.rejected_syncs = self._order.rejected_syncs + 1 if self._errors else 0
         if failed_at:
             self._on_synced_while_failed(failed_at)
 
     def _report_foreign_records(self, view: CatalogView) -> None:
         """Warn about the services and checks in `view` that were written since the last sync, and that the next push removes."""
-        plan = self._plan(view)
+        plan = self._order.plan(view)
         for kind, keys, known in (
-            ("service", plan.deregister_services, self._catalog.services),
-            ("check", plan.deregister_checks, self._catalog.checks),
+            ("service", plan.deregister_services, self._order.view.services),
+            ("check", plan.deregister_checks, self._order.view.checks),
         ):
             if foreign := [key for key in keys if key not in known]:
                 _log.warning(
@@ -396,19 +356,12 @@ class Syncer:
                     extra=fields(**{kind: foreign[0]}, count=len(foreign)),
                 )
 
-    def _add_unreadable(self) -> None:
-        """Mark this agent's records as unknown if the view lacks them: its token may not be allowed to read them."""
-        for service_id in self._tokens_of_services:
-            self._catalog.services.setdefault(service_id, None)
-        for check_id in self._tokens_of_checks:
-            self._catalog.checks.setdefault(check_id, None)
-
     async def _remove_deregistered_everywhere(self, missing: Container[str]) -> None:
         """Remove services that were deregistered everywhere after their registration here, instead of registering them again.
 
         `missing` are the IDs of the services that the catalog lacks.
         """
-        node = self._identity.name
+        node = self._order.identity.name
         for entry in await self._read_markers():
             service_id, deregistered_at = parse_marker(entry, node)
             if service_id not in missing:
@@ -427,7 +380,7 @@ class Syncer:
             ):
                 _log.warning("service was deregistered everywhere, removing it from this agent", extra=fields(service=service_id))
                 self._local.remove_service(service_id)
-            scope = {"datacenter": self._identity.datacenter, "token": self._tokens.node_token}
+            scope = {"datacenter": self._order.identity.datacenter, "token": self._tokens.node_token}
             await self._delegate.call(methods.KVS_APPLY, KVSRequest(op="delete", dir_ent=DirEntry(key=entry.key), **scope))
 
     async def _read_markers(self) -> Sequence[DirEntry]:
@@ -435,7 +388,7 @@ class Syncer:
 
         Read them from the leader: a follower may lag behind the server that reported the services as missing.
         """
-        identity = self._identity
+        identity = self._order.identity
         request = KeyRequest(
             datacenter=identity.datacenter, token=self._tokens.node_token, key=build_marker_prefix(identity.name)
         )
@@ -465,9 +418,9 @@ class Syncer:
 
     def _create_read(self, *, allow_stale: bool) -> NodeSpecificRequest:
         return NodeSpecificRequest(
-            datacenter=self._identity.datacenter,
+            datacenter=self._order.identity.datacenter,
             token=self._tokens.node_token,
-            node=self._identity.name,
+            node=self._order.identity.name,
             allow_stale=allow_stale,
             max_stale_duration=_MAX_STALE_NS,
         )
@@ -490,340 +443,101 @@ class Syncer:
         for remote in map(normalize_service, reply.node_services.services or ()):
             if remote.id in entries and entries[remote.id].service.enable_tag_override and overrides.may_adopt(remote):
                 self._local.adopt_tags(remote.id, remote.tags)
-                if self._catalog.services.get(remote.id) is not None:
-                    self._catalog.services[remote.id] = remote
+                if self._order.view.services.get(remote.id) is not None:
+                    self._order.view.services[remote.id] = remote
         return True
 
     def _record_synced_tags(self) -> None:
         for key, entry in self._local.service_entries.items():
-            if entry.service.enable_tag_override and self._catalog.services.get(key) == entry.service:
+            if entry.service.enable_tag_override and self._order.view.services.get(key) == entry.service:
                 self._local.tag_overrides.record_synced(entry.service, entry.service.tags)
 
     async def _push(self) -> None:
-        """Push all differences to the catalog. Raises `PushFailed`."""
-        self._dirty = False
+        """Push all differences to the catalog. Raises the first `DiscoveryError` that is not a refusal."""
         self._errors.clear()
-        plan = self._plan()
+        plan = self._order.begin_push()
         if await self._adopt_tags(plan.register_services):
-            plan = self._plan()
-        if moved := [check_id for check_id in plan.register_checks if self._has_moved(check_id)]:
-            await self._run_all(self._release_moved_check(check_id) for check_id in moved)
-            if any(map(self._has_moved, moved)):
-                # The next registration would take the check from an instance that still needs it.
-                self._raise_first_error()
-            plan = self._plan()
-        try:
-            if plan:
-                await self._execute(plan)
-        finally:
-            self._record_synced_tags()
-        self._raise_first_error()
-        if not self._dirty:
+            plan = self._order.plan()
+        with suppress(PushAbandoned):
+            plan = await self._run_steps(self._order.release_moved_checks(plan))
+            try:
+                if plan:
+                    await self._run_steps(self._order.execute(plan))
+            finally:
+                self._record_synced_tags()
+        if self._errors:
+            raise self._errors[0]
+        if not self._order.is_dirty:
             self._local.switches.clear()
 
-    def _plan(self, view: CatalogView | None = None) -> SyncPlan:
-        services, checks = self._local.service_entries, self._local.check_entries
-        return plan_sync(self._identity, services, checks, view or self._catalog, self._deferrals)
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        """Do what `steps` yields, and return its result."""
+        reply: Any = None
+        with closing(steps):
+            while True:
+                try:
+                    step = steps.send(reply)
+                except StopIteration as end:
+                    return cast(T, end.value)
+                if isinstance(step, Batch):
+                    reply = await asyncio.gather(*map(self._run_steps, step.members), return_exceptions=True)
+                    for result in reply:
+                        if isinstance(result, BaseException):
+                            raise result
+                elif isinstance(step, Withdrawn):
+                    _log.warning(
+                        "service was withdrawn from the catalog, because the servers do not accept its update; "
+                        "see the previous error, and register it again with a valid token",
+                        extra=fields(service=step.service_id),
+                    )
+                else:
+                    reply = await self._send(step)
 
-    def _raise_first_error(self) -> None:
-        if self._errors:
-            raise PushFailed(self._errors[0].text) from self._errors[0]
-
-    async def _execute(self, plan: SyncPlan) -> None:
-        """Execute `plan` in an order in which no instance is healthier than before or after.
-
-        One error does not stop the updates of other instances. But no check disappears, and no check of the node recovers, as
-        long as the catalog may need it to keep an outdated instance out of lookups.
-        """
-        entries = self._local.check_entries
-        owners = {check_id: entries[check_id].check.service_id for check_id in plan.register_checks}
-        node_checks = [check_id for check_id, service_id in owners.items() if not service_id]
-        if plan.register_services:
-            # A service creates its node again if that was deleted from the catalog, which the view shows only later.
-            failing = (key for key in self._local.check_ids_of("") if entries[key].check.status != PASSING)
-            node_checks = list(dict.fromkeys((*node_checks, *failing)))
-        recovering = [key for key in node_checks if is_recovery(entries[key].check, self._catalog.checks.get(key))]
-        early = [
-            key
-            for key in node_checks
-            if key not in recovering or (plan.register_services and entries[key].check.status != PASSING)
-        ]
-        changed = dict.fromkeys((*plan.register_services, *filter(None, owners.values())))
-        with_node = "" if node_checks else self._choose_service_with_node(plan)
-        if with_node:
-            await self._update_instance(with_node, with_node=True)
-        if plan.register_node and self._plan().register_node:
-            # An error ends the push: the name of the node may belong to another agent.
-            await self._register_node()
-        if all(await self._run_all(self._update_node_check(key, as_critical=key in recovering) for key in early)):
-            await self._run_all(self._update_instance(key) for key in changed if key != with_node)
-        else:
-            await self._run_all(self._withdraw(key, may_return=False) for key in list(self._local.service_entries))
-        await self._run_all(self._deregister_service(key) for key in plan.deregister_services if not self._local.has_service(key))
-        # Only until the next push: an update that ACLs refuse must not keep the other instances out of lookups.
-        is_incomplete = bool(self._errors) or self._dirty
-        if not (recovering or plan.deregister_checks) or (
-            is_incomplete and any(map(self._is_misleading, self._catalog.services))
-        ):
-            return
-        await self._run_all(self._update_node_check(check_id) for check_id in recovering)
-        await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
-
-    def _is_misleading(self, service_id: str) -> bool:
-        """Return whether the catalog may have an instance that the agent no longer has, or that fails."""
-        entry, remote = self._local.service_entries.get(service_id), self._catalog.services.get(service_id)
-        if entry is None:
-            return fold(service_id) != CONSUL_SERVICE
-        # A registration that the servers always reject must not keep the other instances out of lookups for ever.
-        is_unknown = remote is None and self._rejected_syncs < _MAX_REJECTED_SYNCS
-        return is_unknown or is_other_instance(entry.service, remote) or self._hides_failure(service_id)
-
-    async def _run_all(self, pushes: Iterable[Awaitable[bool | None]]) -> list[bool | None]:
-        """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if a whole batch fails."""
-        remaining = iter(pushes)
-        results: list[bool | None] = []
-        while batch := list(islice(remaining, _MAX_CONCURRENT_PUSHES)):
-            known_errors = len(self._errors)
-            for result in await asyncio.gather(*batch, return_exceptions=True):
-                if isinstance(result, BaseException):
-                    raise result
-                results.append(result)
-            if len(self._errors) - known_errors >= _MAX_CONCURRENT_PUSHES:
-                self._raise_first_error()
-        return results
-
-    def _choose_service_with_node(self, plan: SyncPlan) -> str:
-        """Return the ID of the service whose registration includes the node entry, or an empty string.
-
-        It uses the token of the agent, because other tokens may lack the permission for the node.
-        """
-        entries, token = self._local.service_entries, self._tokens.node_token
-        own = (key for key in plan.register_services if self._choose_token(entries[key]) == token)
-        return next(own, "") if plan.register_node else ""
-
-    def _has_moved(self, check_id: str) -> bool:
-        """Return whether the catalog has a check for another service than the agent."""
-        entry, remote = self._local.check_entries.get(check_id), self._catalog.checks.get(check_id)
-        return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
-
-    async def _release_moved_check(self, check_id: str) -> None:
-        """Remove a check from its previous service or from the node, for which the new token may lack the permission.
-
-        First withdraw the instances that would wrongly become healthy. Those that still exist are then registered again.
-        """
-        remote = self._catalog.checks.get(check_id)
-        if remote is None:
-            return
-        covered = [remote.service_id] if remote.service_id else list(filter(self._may_deregister, self._catalog.services))
-        revealed = [key for key in covered if may_fail(remote) and (self._is_misleading(key) or self._hides_failure(""))]
-        if all(await self._run_all(map(self._deregister_service, revealed))) and check_id in self._catalog.checks:
-            await self._deregister_check(check_id)
-
-    def _may_deregister(self, service_id: str) -> bool:
-        """Return whether a service of the catalog is obsolete, or was registered by this agent."""
-        is_ours = service_id in self._tokens_of_services
-        return (is_ours or not self._local.has_service(service_id)) and fold(service_id) != CONSUL_SERVICE
-
-    def _may_remove_check(self, check_id: str) -> bool:
-        """Return whether a check is still obsolete, and is not needed until its failing replacement is in the catalog."""
-        if check_id in self._local.check_entries or check_id not in self._catalog.checks:
-            return False
-        remote = self._catalog.checks[check_id]
-        return remote is None or not self._hides_failure(remote.service_id)
-
-    def _list_checks(self, service_id: str) -> list[CheckEntry]:
-        return [self._local.check_entries[check_id] for check_id in sorted(self._local.check_ids_of(service_id))]
-
-    def _hides_failure(self, service_id: str) -> bool:
-        """Return whether the catalog may show a check of the service with a better status than the agent."""
-        checks = self._catalog.checks
-        return any(hides_failure(entry.check, checks.get(entry.check.check_id)) for entry in self._list_checks(service_id))
-
-    def _is_outdated(self, check: HealthCheck) -> bool:
-        return not is_in_catalog(check, self._catalog.checks.get(check.check_id), ignore_output=check.check_id in self._deferrals)
-
-    async def _update_instance(self, service_id: str, *, with_node: bool = False) -> None:
-        """Push a service and its checks. Withdraw the instance if it stays in the catalog as wrongly healthy."""
-        entry = self._local.service_entries.get(service_id)
-        if entry is None:
-            return
-        known_errors = len(self._errors)
-        service, token = entry.service, self._choose_token(entry)
-        entries = self._list_checks(service_id)
-        by_token: dict[str, list[HealthCheck]] = {}
-        for each in entries:
-            if self._is_outdated(each.check):
-                by_token.setdefault(self._choose_token(each), []).append(each.check)
-        if (previous := self._catalog.services.get(service_id)) != service:
-            # Send all checks, because the view may be out of date. A token that may write the service may write them too.
-            if await self._register(token, service, [each.check for each in entries], with_node=with_node):
-                return
-            by_token.pop(token, None)
-        if service_id not in self._catalog.services or (with_node and len(self._errors) > known_errors):
-            return
-        accepted = [await self._register(own_token, None, checks) for own_token, checks in by_token.items()]
-        remote = self._catalog.services.get(service_id)
-        if remote == service and all(accepted):
-            return
-        if len(self._errors) > known_errors and not self._rejected_syncs:
-            return
-        if self._hides_failure(service_id) or is_other_instance(service, remote or previous):
-            await self._withdraw(service_id, may_return=remote == service)
-
-    async def _withdraw(self, service_id: str, *, may_return: bool) -> None:
-        """Deregister an instance if this agent has registered it. `may_return`: the token of the service may still work."""
-        is_ours = service_id in self._tokens_of_services and fold(service_id) != CONSUL_SERVICE
-        if is_ours and service_id in self._catalog.services and await self._deregister_service(service_id):
-            _log.warning(
-                "service was withdrawn from the catalog, because the servers do not accept its update; "
-                "see the previous error, and register it again with a valid token",
-                extra=fields(service=service_id),
-            )
-            self._dirty = self._dirty or (may_return and not self._errors)
-
-    async def _update_node_check(self, check_id: str, *, as_critical: bool = False) -> bool:
-        """Push a check of the node. Return False if it fails, and the servers accept that with no token."""
-        entry = self._local.check_entries.get(check_id)
-        if entry is None or entry.check.service_id:
-            return True
-        check = msgspec.structs.replace(entry.check, status=CRITICAL) if as_critical else entry.check
-        known_errors = len(self._errors)
-        for token in dict.fromkeys((self._choose_token(entry), self._tokens.node_token)):
-            if await self._register(token, None, [check]) or not hides_failure(check, self._catalog.checks.get(check_id)):
-                return True
-            if len(self._errors) > known_errors and not self._rejected_syncs:
-                self._raise_first_error()
-        return False
-
-    async def _register(
-        self, token: str, service: NodeService | None, checks: list[HealthCheck], *, with_node: bool = False
-    ) -> bool:
-        """Register a service with checks, or checks alone, and update the view. Return whether the servers have accepted it."""
-        request = msgspec.structs.replace(
-            self._create_registration(token, with_node=with_node),
-            service=service,
-            check=checks[0] if len(checks) == 1 else None,
-            checks=checks if len(checks) > 1 else None,
-        )
+    async def _send(self, update: Update) -> Outcome:
+        """Send an update, and record its outcome in the local state and in the view."""
+        service = update.service if isinstance(update, RegisterRequest) else None
+        defined = self._local.tag_overrides.get_defined(service.id) if service else None
+        outcome = await self._call(update)
         if service is not None:
-            defined = self._local.tag_overrides.get_defined(service.id)
-            is_accepted = await self._try(request, "Service", service.id, self._metrics.acl_blocked_service_registration)
-            if is_accepted is None:
+            if outcome is Outcome.UNKNOWN:
                 self._local.tag_overrides.record_unconfirmed(service, defined)
-            self._local.set_refused(service.id, is_accepted is False and service.id not in self._tokens_of_services)
-        else:
-            is_accepted = await self._try(request, "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration)
-        if is_accepted is False:
-            return False
-        if service is not None:
-            self._catalog.services[service.id] = service if is_accepted else None
-            self._tokens_of_services[service.id] = token
-        for check in checks:
-            self._catalog.checks[check.check_id] = check if is_accepted else as_uncertain(check)
-            self._tokens_of_checks[check.check_id] = token
-            self._cancel_deferral(check.check_id)
-        if with_node and is_accepted:
-            self._record_node()
-        return bool(is_accepted)
+            self._local.set_refused(service.id, outcome is Outcome.REFUSED and service.id not in self._order.tokens_of_services)
+        for check_id in self._order.record(update, outcome):
+            self._cancel_deferral(check_id)
+        return outcome
 
-    async def _register_node(self) -> None:
-        """Register the node entry. Raises `PushFailed`."""
-        request = self._create_registration(self._tokens.node_token, with_node=True)
-        is_accepted = await self._try(request, "Node", self._identity.name, self._metrics.acl_blocked_node_registration)
-        if is_accepted is None:
-            self._raise_first_error()
-        if is_accepted:
-            self._record_node()
-
-    def _choose_token(self, entry: ServiceEntry | CheckEntry) -> str:
-        """Return the token for the registration of a service or check."""
-        if isinstance(entry, CheckEntry) and entry.check.check_id == NODE_MAINTENANCE and not entry.check.service_id:
-            # The caller has shown node:write, which the default token usually lacks.
-            return entry.token or self._tokens.node_token
-        return entry.token or (self._tokens.file_token if entry.source == FILE else self._tokens.default)
-
-    def _create_registration(self, token: str, *, with_node: bool) -> RegisterRequest:
-        node = self._identity
-        return RegisterRequest(
-            datacenter=node.datacenter,
-            token=token,
-            id=node.id,
-            node=node.name,
-            address=node.address,
-            tagged_addresses=node.tagged_addresses,
-            node_meta=node.meta,
-            locality=node.locality,
-            skip_node_update=not with_node,
-        )
-
-    async def _deregister_service(self, service_id: str) -> bool:
-        token = self._tokens_of_services.get(service_id, "")
-        request = self._create_deregistration(token, service_id=service_id)
-        if not await self._deregister(request, "Service", service_id, self._metrics.acl_blocked_service_deregistration, token):
-            return False
-        self._catalog.services.pop(service_id, None)
-        self._tokens_of_services.pop(service_id, None)
-        folded = fold(service_id)
-        for check_id in [key for key, check in self._catalog.checks.items() if check and fold(check.service_id) == folded]:
-            self._remove_check(check_id)
-        return True
-
-    async def _deregister_check(self, check_id: str) -> None:
-        token = self._tokens_of_checks.get(check_id, "")
-        request = self._create_deregistration(token, check_id=check_id)
-        if await self._deregister(request, "Check", check_id, self._metrics.acl_blocked_check_deregistration, token):
-            self._remove_check(check_id)
-
-    async def _deregister(self, request: DeregisterRequest, subject: str, key: str, denied: Counter, other_token: str) -> bool:
-        """Send `request`, and again with `other_token` if ACLs deny it. Return whether the servers have accepted it."""
-        is_accepted = await self._try(request, subject, key, denied)
-        if is_accepted is False and other_token not in ("", request.token):
-            is_accepted = await self._try(msgspec.structs.replace(request, token=other_token), subject, key, denied)
-        return bool(is_accepted)
-
-    def _create_deregistration(self, token: str, *, service_id: str = "", check_id: str = "") -> DeregisterRequest:
-        """Return a request with the agent's own token: `token`, that of the registration, may be deleted by now."""
-        return DeregisterRequest(
-            datacenter=self._identity.datacenter,
-            token=self._tokens.node_token or token,
-            node=self._identity.name,
-            service_id=service_id,
-            check_id=check_id,
-        )
-
-    def _record_node(self) -> None:
-        node = self._identity
-        self._catalog.node = Node(
-            node.id, node.name, node.address, node.datacenter, node.tagged_addresses, node.meta, locality=node.locality
-        )
-
-    def _remove_check(self, check_id: str) -> None:
-        self._catalog.checks.pop(check_id, None)
-        self._tokens_of_checks.pop(check_id, None)
-        self._cancel_deferral(check_id)
+    def _describe(self, update: Update) -> tuple[str, str, Counter]:
+        """Return the kind and the ID of the updated record, and the counter of such updates that ACLs have denied."""
+        if isinstance(update, DeregisterRequest):
+            if update.service_id:
+                return "Service", update.service_id, self._metrics.acl_blocked_service_deregistration
+            return "Check", update.check_id, self._metrics.acl_blocked_check_deregistration
+        if update.service is not None:
+            return "Service", update.service.id, self._metrics.acl_blocked_service_registration
+        if checks := list_checks(update):
+            return "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration
+        return "Node", update.node, self._metrics.acl_blocked_node_registration
 
     def _add_author(self, request: _Update) -> _Update:
         """Add who has switched maintenance mode to the update that begins or ends it."""
         if isinstance(request, RegisterRequest):
-            begins, check_ids = True, [check.check_id for check in (request.check, *(request.checks or ())) if check]
+            begins, check_ids = True, [check.check_id for check in list_checks(request)]
         else:
             begins, check_ids = False, [request.check_id]
         for check_id in check_ids:
             has_begun, switched_by = self._local.switches.get(check_id, (begins, ""))
             if switched_by and has_begun == begins:
-                receiver = name_receiver(self._identity.name, self._identity.datacenter)
+                receiver = name_receiver(self._order.identity.name, self._order.identity.datacenter)
                 return msgspec.structs.replace(request, received_by=receiver, switched_by=switched_by)
         return request
 
-    async def _try(self, request: RegisterRequest | DeregisterRequest, subject: str, key: str, denied: Counter) -> bool | None:
-        """Send an update of the record with the ID `key`. Return whether ACLs allow it, or None if the outcome is unknown.
-
-        An update that they deny is not sent again until it changes, or until the next full sync.
-        """
+    async def _call(self, request: Update) -> Outcome:
+        """Send an update, unless ACLs have denied the same one since the last full sync."""
+        subject, key, denied = self._describe(request)
         is_registration, values = isinstance(request, RegisterRequest), {subject.lower(): key}
         action = "registration" if is_registration else "deregistration"
         if self._refused.get((action, subject, key, request.token)) == request:
-            return False
+            return Outcome.REFUSED
         try:
             if isinstance(request, RegisterRequest):
                 await self._delegate.call(methods.CATALOG_REGISTER, self._add_author(request))
@@ -834,10 +548,10 @@ class Syncer:
                 denied.inc()
                 self._refused[action, subject, key, request.token] = request
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, error=error.text))
-                return False
+                return Outcome.REFUSED
             if is_registration or error.kind is not ErrorKind.NOT_REGISTERED:
                 self._errors.append(error)
                 self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
-                return None
+                return Outcome.UNKNOWN
         _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
-        return True
+        return Outcome.ACCEPTED
