@@ -18,8 +18,10 @@ MAX_VISITED = 100_000
 class Checkable(Protocol):
     """What the search needs of an operation. `Operation` explains the members."""
 
-    called: int
     returned: float
+
+    @property
+    def called(self) -> float: ...
 
     @property
     def known(self) -> bool: ...

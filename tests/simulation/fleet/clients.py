@@ -285,7 +285,7 @@ class Clients(Background):
         request.flags = request.number * (has_flags and not is_deletion)
         conditions = {"lock": f"acquire={verb.session}", "unlock": f"release={verb.session}", "delete-tree": "recurse"}
         conditions |= dict.fromkeys(["cas", "delete-cas"], f"cas={_find_index(directory, verb)}")
-        query = "&".join(filter(None, [conditions.get(verb.name), request.flags and f"flags={request.flags}"]))
+        query = "&".join(filter(None, [conditions.get(verb.name), f"flags={request.flags}" if request.flags else None]))
 
         def decode(response: Response) -> None:
             request.failed = [] if response.json() else [0]

@@ -199,7 +199,8 @@ class Etcd(Part):
 
     def _create_txn(self, keys: list[bytes], lease: int) -> Any:
         """Return a transaction that writes each of `keys` at most once. Its conditions have values that the keys had lately."""
-        rng, txn = self._rng, m.TxnRequest()
+        rng = self._rng
+        txn: Any = m.TxnRequest()
         for _ in range(rng.choice([0, 1, 1, 1, 2])):
             compared, target = self._pick_range(0.2), rng.randrange(len(COMPARED_FIELDS))
             pair = self._model.states[self._model.revision].get(compared["key"], m.KeyValue())

@@ -96,7 +96,7 @@ class Execution:
             case m.DeleteRangeRequest():
                 pairs = self.delete(select(self.state, request))
                 return m.DeleteRangeResponse(deleted=len(pairs), prev_kvs=pairs if request.prev_kv else [])
-        response = m.TxnResponse(succeeded=all(map(self._holds, request.compare)))
+        response: Any = m.TxnResponse(succeeded=all(map(self._holds, request.compare)))
         for operation in request.success if response.succeeded else request.failure:
             field = operation.WhichOneof("request")
             response.responses.add(**{field.replace("request", "response"): self.run(getattr(operation, field))})
@@ -116,8 +116,9 @@ class Execution:
         new = m.KeyValue(key=put.key, create_revision=kept.create_revision, mod_revision=self._revision, version=kept.version + 1)
         new.value, new.lease = (kept if put.ignore_value else put).value, (kept if put.ignore_lease else put).lease
         self.state[put.key] = new
-        self.events.append(m.Event(kv=new, prev_kv=old))
-        return m.PutResponse(prev_kv=old if put.prev_kv else None)
+        previous: dict[str, Any] = {} if old is None else {"prev_kv": old}
+        self.events.append(m.Event(kv=new, **previous))
+        return m.PutResponse(**previous) if put.prev_kv else m.PutResponse()
 
     def _read(self, read: Any) -> Any:
         found = select(self.state, read)

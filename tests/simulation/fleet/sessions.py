@@ -94,10 +94,10 @@ class _Session:
 
 
 class _Lock(NamedTuple):
-    """State of a key. `index` is 0 if it does not exist. `lost_by` is the last session that has ended while it was the holder."""
+    """State of a key. `lock_index` is 0 if it does not exist. `lost_by` is the last session that has ended as its holder."""
 
     holder: str = ""
-    index: int = 0
+    lock_index: int = 0
     value: str = ""
     lost_by: _Session | None = None
     granted_at: float = 0.0
@@ -152,7 +152,7 @@ class _Operation:
             lost_by is not None and self.returned < lost_by.earliest_end + lost_by.delay and not self.may_skip_delay(lost_by)
         )
         is_early &= self.called > lock.granted_at
-        return not is_taken and not is_early, _Lock(self.session.id, lock.index + 1, self.value, lost_by, self.returned)
+        return not is_taken and not is_early, _Lock(self.session.id, lock.lock_index + 1, self.value, lost_by, self.returned)
 
 
 def _decode(response: Response) -> tuple[str, int, str]:
