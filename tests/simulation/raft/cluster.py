@@ -214,8 +214,11 @@ class SimulatedCluster:
             report = f"the history of {key} is not linearizable:\n" + "\n".join(map(repr, operations))
             if (stale := stale_read(operations)) is not None:
                 raise Violation(f"{report}\nstale read: {stale}")
+            # A write without a response need not have had an effect. The search is much shorter without those that left no trace.
+            seen = {each.result for each in operations if each.kind == "read"} | {each.expected for each in operations}
+            likely = [each for each in operations if each.known or each.argument in seen or each.kind == "delete"]
             try:
-                if not is_linearizable(operations):
+                if not (is_linearizable(likely) or is_linearizable(operations)):
                     raise Violation(report)
             except SearchExhausted:
                 self.counters["undecided histories"] += 1
