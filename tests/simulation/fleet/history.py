@@ -76,8 +76,8 @@ FIRST_REVOCATION_SEED: Final = 5_000_000
 RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys, Clients)
 FIRST_RECOVERY_SEED: Final = 6_000_000
 """The fleets of this seed and all later ones have one datacenter without a range, and lose their majority for good."""
-CI_SEEDS: Final = range(6)
-"""Seeds with one datacenter that each run of the suite has."""
+CI_SEEDS: Final = (0, 2, 3)
+"""Seeds with one datacenter that each run of the suite has. Together they meet all `situations` of the parts."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
 _STYLES: Final = (Style.REUSING, Style.REUSING, Style.SINGLE, Style.REUSING, Style.OLD, Style.REUSING, Style.SINGLE)

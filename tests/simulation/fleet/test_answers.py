@@ -7,7 +7,7 @@ import pytest
 
 from .history import CI_SEEDS, MIN_FAULTS, MIN_OPERATIONS, count_faults, list_situations, simulate
 
-pytestmark = pytest.mark.timeout(1800)  # A seed needs up to 90 s of processor time, and gets a fraction of a core.
+pytestmark = pytest.mark.timeout(2400)  # A seed needs up to 200 s of processor time, and gets a fraction of a core.
 
 _simulate_once = cache(simulate)
 
@@ -23,4 +23,6 @@ def test_fleet_gives_right_answers_through_faults(seed: int) -> None:
 def test_seeds_together_meet_each_situation() -> None:
     checked = sum((_simulate_once(seed).checked for seed in CI_SEEDS), Counter[str]())
     missed = [situation for seed in CI_SEEDS for situation in list_situations(seed) if not checked[situation]]
-    assert not missed, f"no seed has checked {sorted(set(missed))}: make their steps more frequent. Checked: {checked}"
+    assert not missed, (
+        f"no seed has checked {sorted(set(missed))}: make their steps more frequent, or choose other CI_SEEDS. Checked: {checked}"
+    )

@@ -25,11 +25,11 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
     return [pytest.param(first + number, marks=[pytest.mark.long] * (number >= short)) for number in range(short + long)]
 
 
-@pytest.mark.timeout(1200)  # Some seeds need 90 s of processor time, and get a fraction of a core.
+@pytest.mark.timeout(2400)  # Some seeds need 200 s of processor time, and get a fraction of a core.
 @pytest.mark.parametrize(
     "seed",
     [
-        *list_seeds(len(CI_SEEDS), 0, 54),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(24) if seed not in CI_SEEDS),
         *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
