@@ -331,7 +331,8 @@ async def test_every_line_passes_the_redaction_in_use(as_json: bool) -> None:
     logs.redact = lambda _line: "all hidden"
     logging.getLogger("discovery").warning("s3cret")
     logs.close()
-    assert stream.getvalue().endswith("all hidden\n")
+    last = stream.getvalue().splitlines()[-1]
+    assert (json.loads(last)["@message"] if as_json else last) == "all hidden"
     for text in (line, stream.getvalue()):
         assert "s3cret" not in text
         assert text.count("hidden in a") >= 3
