@@ -1,6 +1,6 @@
 """`Expose.Checks`: a sidecar opens a port for each HTTP and gRPC check of its service, and the agent runs the check through it.
 
-The routes of a service follow from the present registrations, so their order does not matter. The definition of a check never
+The routes of a service follow from the current registrations, so their order does not matter. The definition of a check never
 changes: its probe asks for the route before each run. Only the ports are stored. They must survive a restart, because Envoy
 retains its listeners, and the rules of a transparent proxy name them.
 

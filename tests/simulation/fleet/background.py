@@ -46,7 +46,7 @@ class Background(Part):
         task.add_done_callback(self._actions.remove)
 
     def complain(self, text: str, is_excused: Callable[[], bool] | None = None) -> None:
-        """Fail after the present step, unless it turns out to be a fault. Some steps update the model only at their end."""
+        """Fail after the current step, unless it turns out to be a fault. Some steps update the model only at their end."""
         self._complaints.append((text, is_excused or (lambda: self.fleet.has_had_outage)))
 
     def _check_complaints(self) -> None:

@@ -310,7 +310,7 @@ class Etcd(Part):
                         async with asyncio.timeout(1.5):
                             response = await stream.receive()
                     if response is None:
-                        # The response shows whether events are missing, also if no later one follows.
+                        # The response shows whether events are missing, even if no later one follows.
                         stream.send(m.WatchRequest(progress_request=m.WatchProgressRequest()))
                     elif self._take(server, creation.create_request, request, response, is_recorded=is_recorded):
                         return int(response.compact_revision)
