@@ -37,9 +37,9 @@ def _check_tls(options: Options, settings: Settings) -> Iterator[tuple[str, str]
     tls = options.tls
     interfaces: dict[str, TlsInterface] = {name: getattr(tls, name) for name in tls.__struct_fields__}
     for name, (is_ignored, reason) in _TLS_CONFLICTS.items():
-        heirs = [interface for path, interface in interfaces.items() if f"tls.{path}.{name}" not in settings]
-        inheriting = [interface for interface in heirs if getattr(interface, name)]
-        if inheriting and all(map(is_ignored, inheriting)):
+        without_own_key = [interface for path, interface in interfaces.items() if f"tls.{path}.{name}" not in settings]
+        using_general_key = [interface for interface in without_own_key if getattr(interface, name)]
+        if using_general_key and all(map(is_ignored, using_general_key)):
             yield name, reason
         for path, interface in interfaces.items():
             if getattr(interface, name) and is_ignored(interface):
