@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ _IDLE_FACTOR: Final = 6
 """How much longer the pauses are when the last step is `_BUSY_SECONDS` ago. Long waits would otherwise take most of the work."""
 
 
-class Background(Part):
+class Background(Part, ABC):
     """Starts `act` again and again, without waiting for the last one. It rests only while `settle` runs its checks."""
 
     pause_seconds: float
@@ -26,9 +27,9 @@ class Background(Part):
         """Time of the last step, or None while the clients rest."""
         self._complaints: list[tuple[str, Callable[[], bool]]] = []
 
+    @abstractmethod
     async def act(self) -> None:
         """Send some requests, and record or check their responses."""
-        raise NotImplementedError
 
     def prepare(self) -> None:
         self.rng.seed(self.fleet.create_id())
