@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.acl.identity import PermissionDenied
+from discovery.acl.identity import PermissionDenied, TokenUnchecked
 from discovery.acl.settings import TokenSlots
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer, scale_factor
@@ -526,6 +526,21 @@ def test_denied_push_is_retried_only_by_full_sync(error: RequestFailed) -> None:
             assert set(catalog.services) == {"web", "db", "third"}
 
     simulate(scenario())
+
+
+def test_push_is_retried_soon_if_the_server_could_not_check_the_token(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        async with Agent(catalog) as agent:
+            catalog.refuse = lambda method, request: RemoteError(TokenUnchecked("this server has no leader").text)
+            agent.local.add_service(ServiceSpec(name="web"))
+            await run_ready_tasks()
+            catalog.refuse = lambda method, request: None
+            await asyncio.sleep(31)
+            assert set(catalog.services) == {"web"}
+
+    simulate(scenario())
+    assert "blocked by ACLs" not in caplog.text
 
 
 def test_deregistration_of_unknown_service_succeeds() -> None:

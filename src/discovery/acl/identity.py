@@ -50,6 +50,11 @@ def is_refusal(error: DiscoveryError) -> bool:
 
 
 def is_lasting_refusal(error: DiscoveryError) -> bool:
+    """Return whether `error` shows that the token is unknown or lacks a permission.
+
+    A server that cannot check tokens yet refuses too, but that says nothing about the token. So use this function to give up
+    or to advise an operator, and `is_refusal` to withhold a cached answer.
+    """
     return is_refusal(error) and error.kind is not ErrorKind.TOKEN_UNCHECKED
 
 

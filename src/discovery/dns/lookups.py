@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.model import methods
 from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
@@ -350,7 +350,7 @@ class Resolver:
         try:
             reply, _, _ = await self._read(methods.PREPARED_QUERY_LIST, request)
         except DiscoveryError as error:
-            if is_refusal(error):
+            if is_lasting_refusal(error):
                 return False
             raise
         suffixes = (f".{lookup.query}", f".{name}") if last.startswith("_") else (f".{lookup.query}",)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.model import methods
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.delegate import Delegate
@@ -98,7 +98,7 @@ class CentralConfig:
                 "central configuration not read, will retry", entry="/".join(key.name), error=error, retry_seconds=seconds
             )
 
-        await follow(partial(self._read, key), _PACING, warn, is_refusal=is_refusal)
+        await follow(partial(self._read, key), _PACING, warn, is_refusal=is_lasting_refusal)
 
     async def _read(self, key: _Key, index: int) -> int:
         """Wait for an entry that is newer than `index`, apply it, and return its index."""

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.acl.settings import TokenSlots
 from discovery.model import methods
 from discovery.model.authors import name_receiver
@@ -321,7 +321,7 @@ class Syncer:
                 self._report_foreign_records(view)
         except DiscoveryError as error:
             self._order.rejected_syncs = 0
-            if is_refusal(error):
+            if is_lasting_refusal(error):
                 # The tokens of the services may still be valid.
                 self._order.add_unreadable()
                 await self._push()
@@ -395,7 +395,7 @@ class Syncer:
         try:
             reply = await self._delegate.call(methods.KVS_LIST, request)
         except DiscoveryError as error:
-            if is_refusal(error):
+            if is_lasting_refusal(error):
                 _log.debug(
                     "markers of services deregistered everywhere are not readable with this token", extra=fields(error=error)
                 )
@@ -436,7 +436,7 @@ class Syncer:
         try:
             reply = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, self._create_read(allow_stale=False))
         except DiscoveryError as error:
-            if not is_refusal(error):
+            if not is_lasting_refusal(error):
                 raise
             # The tokens of the services may still be valid.
             return True
@@ -544,7 +544,7 @@ class Syncer:
             else:
                 await self._delegate.call(methods.CATALOG_DEREGISTER, self._add_author(request))
         except DiscoveryError as error:
-            if is_refusal(error):
+            if is_lasting_refusal(error):
                 denied.inc()
                 self._refused[action, subject, key, request.token] = request
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, error=error.text))

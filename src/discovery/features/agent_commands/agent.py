@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.daemon.features import AgentContext
 from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
@@ -76,7 +76,7 @@ class CommandReceiver:
         try:
             await self._take()
         except DiscoveryError as error:
-            if not is_refusal(error):
+            if not is_lasting_refusal(error):
                 raise
             _log.warning("command not received, give the agent token node:write for this node", extra=fields(error=error))
             return index

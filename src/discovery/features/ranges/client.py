@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.acl.identity import is_lasting_refusal
 from discovery.daemon.forwarding.client_features import ClientContext
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.methods import Method
@@ -102,12 +103,9 @@ async def run(client: ClientContext) -> None:
         groups.set_table(reply.table)
         return reply.index
 
-    def is_refusal(error: DiscoveryError) -> bool:
-        return error.status == 403
-
     def on_error(error: DiscoveryError, _seconds: float) -> None:
         # Without a leader the table cannot change, so it stays in use after other errors.
-        if is_refusal(error):
+        if is_lasting_refusal(error):
             groups.set_table(RangeTable())
             _log.warning(
                 "requests for ranges pass through a server, because the agent token lacks node:write for this node",
@@ -116,7 +114,7 @@ async def run(client: ClientContext) -> None:
 
     client.key_router = router
     try:
-        await follow(read, _PACING, on_error, is_refusal=is_refusal)
+        await follow(read, _PACING, on_error, is_refusal=is_lasting_refusal)
     finally:
         if client.key_router is router:
             client.key_router = None

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history.tables import FOREVER
@@ -150,7 +150,7 @@ class Followers:
                 async for _, reached in self._read_keys(position, start_time, interruption, part):
                     position = reached
             except DiscoveryError as error:
-                if is_refusal(error):
+                if is_lasting_refusal(error):
                     raise
                 _log.warning("history waits for the keys of a range, will retry", extra=fields(prefix=part, error=error))
             interruption = r.Reason.NO_SERVERS

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import is_lasting_refusal
 from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
@@ -137,7 +137,7 @@ class Recorder:
             try:
                 wanted = await self._find_erasures(digest, _ERASURE_WAIT_NS if prefixes else 1)
             except DiscoveryError as error:
-                if is_refusal(error):
+                if is_lasting_refusal(error):
                     raise
                 wanted = None
             if wanted is None:
@@ -237,6 +237,6 @@ def _find_first(error: BaseException) -> BaseException:
 
 def _find_reason(error: BaseException) -> Reason:
     if isinstance(error, DiscoveryError) and not isinstance(error, NewerFormat):
-        return Reason.PERMISSION_DENIED if is_refusal(error) else Reason.NO_SERVERS
+        return Reason.PERMISSION_DENIED if is_lasting_refusal(error) else Reason.NO_SERVERS
     is_full = getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
     return Reason.DISK_FULL if is_full or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL else Reason.FILE_ERROR
