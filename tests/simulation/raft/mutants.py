@@ -25,6 +25,7 @@ from discovery.raft.log import RaftLog
 from discovery.raft.membership import Membership
 from discovery.raft.messages import (
     UNKNOWN_VOTE,
+    AppendEntries,
     AppendReply,
     Configuration,
     Entry,
@@ -187,6 +188,14 @@ _append_configurations = Membership.append
 # --- Followers ---
 
 
+def commit_unmatched_entries(self: Raft, message: AppendEntries) -> None:
+    """Commit up to the end of the own log, although the append has only confirmed a part of it."""
+    matches = self._installing is None and self._log.term_at(message.prev_index) == message.prev_term
+    _on_append(self, message)
+    if matches:
+        self._log.commit_to(max(self._log.committed, min(message.commit, self._log.last_index)))
+
+
 def vote_for_any_log(self: Raft, message: RequestVote) -> None:
     _on_request_vote(self, msgspec.structs.replace(message, last_index=1 << 40, last_term=1 << 40))
 
@@ -204,6 +213,7 @@ def vote_for_everyone(self: Raft, message: RequestVote) -> None:
     _on_request_vote(self, message)
 
 
+_on_append = Raft._on_append
 _on_request_vote = Raft._on_request_vote
 
 
@@ -314,6 +324,7 @@ MUTANTS = [
     Mutant("leader counts itself before its own write", {COMMIT: count_unwritten_entries}),
     Mutant("entry of an earlier term committed by counting", {COMMIT: commit_older_terms}),
     Mutant("heartbeat with commit index beyond match", {(Leader, "_begin_round"): send_commit_beyond_match}),
+    Mutant("follower commits beyond the append", {(Raft, "_on_append"): commit_unmatched_entries}),
     Mutant("every append truncates", {(RaftLog, "find_first_conflict"): lambda self, entries: 0}),
     Mutant("replaced entry counted as persisted", {(RaftLog, "_truncate"): persist_replaced_entries}, REWRITES),
     Mutant("vote for a shorter log", {VOTE: vote_for_any_log}),

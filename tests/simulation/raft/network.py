@@ -10,8 +10,10 @@ import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from discovery.model.identifiers import ServerId
-from discovery.raft.messages import Message, encode
+from discovery.raft.messages import AppendEntries, Message, encode
 from discovery.transport.raft.hello import Hello
 
 if TYPE_CHECKING:
@@ -36,9 +38,21 @@ class Network:
     def send(self, source: ServerId, messages: Iterable[Message]) -> None:
         frames: dict[ServerId, list[Message]] = {}
         for message in messages:
-            frames.setdefault(message.target, []).append(message)
+            frames.setdefault(message.target, []).extend([*self._draw_shorter_append(message), message])
         for target, frame in frames.items():
             self._send_frame(source, target, encode(frame))
+
+    def _draw_shorter_append(self, message: Message) -> list[Message]:
+        """Sometimes return a copy of an append with only its first entries, or with none.
+
+        Raft lets a leader send any such part, so followers must be right without relying on how ours divides the log.
+        """
+        cluster = self._cluster
+        if not isinstance(message, AppendEntries) or not message.entries or cluster.fault_free:
+            return []
+        if cluster.rng.random() >= cluster.plan.duplication:
+            return []
+        return [replace(message, entries=message.entries[: cluster.rng.randrange(len(message.entries))])]
 
     def _send_frame(self, source: ServerId, target: ServerId, frame: bytes) -> None:
         cluster, rng, plan = self._cluster, self._cluster.rng, self._cluster.plan
