@@ -4,7 +4,8 @@ This module does not know how the agents use their files. It follows the calls t
 of SQLite, through a copy of SQLite's own file system layer (https://www.sqlite.org/vfs.html). So a missing sync loses data,
 whatever its cause.
 
-Names are not followed: the creation, renaming and removal of a file count as durable at once.
+The creation, renaming and removal of a file are durable only after a sync of its directory. Two kinds of names count as durable
+at once: those of directories, and those of SQLite's files, because SQLite syncs their directory without calling this module.
 """
 
 import _sqlite3
@@ -58,6 +59,7 @@ class _Content:
         self.synced = bytearray(synced)
         self.changes: list[tuple[int, bytes | None]] = []
         """Offsets and data of SQLite's writes since the last sync. None cuts the file off."""
+        self.is_of_sqlite = False
 
     def sync(self) -> None:
         with _lock:
@@ -71,6 +73,10 @@ _lock: Final = threading.RLock()
 """Needed because checkpoints run in real threads."""
 _by_inode: Final[dict[int, _Content]] = {}
 _by_handle: Final[dict[int, _Content]] = {}
+_held: Final[dict[int, int]] = {}
+"""Open descriptors by inode."""
+_names: Final[dict[int, dict[str, _Content]]] = {}
+"""Files of each directory at its last sync, by the inode of the directory."""
 
 
 @cache
@@ -105,11 +111,10 @@ def _wrap_file_system() -> tuple[ctypes.CDLL, _FileSystem]:
         status = real.open(system, name, handle, flags, used_flags)
         if status == 0 and name:
             path = Path(os.fsdecode(ctypes.string_at(name)))
-            found = path.stat()
-            # A new file may have the inode of a deleted one.
-            if found.st_ino not in _by_inode or not found.st_size:
-                _by_inode.setdefault(found.st_ino, _Content(b"")).changes.append((0, None))
-            _by_handle[handle] = _by_inode[found.st_ino]
+            content = _by_handle[handle] = _find_content(path)
+            content.is_of_sqlite = True
+            if not path.stat().st_size:
+                content.changes.append((0, None))
             methods = c_void_p.from_address(handle)
             methods.value = ctypes.addressof(_wrap_methods(methods.value))
         return status
@@ -121,18 +126,45 @@ def _wrap_file_system() -> tuple[ctypes.CDLL, _FileSystem]:
 
 def _fsync(descriptor: int) -> None:
     _FSYNC(descriptor)
-    if stat.S_ISREG(os.fstat(descriptor).st_mode):
-        _mark_file(Path(f"/proc/self/fd/{descriptor}"))
+    path, mode = Path(f"/proc/self/fd/{descriptor}"), os.fstat(descriptor).st_mode
+    if stat.S_ISREG(mode):
+        _mark_file(path)
+    elif stat.S_ISDIR(mode):
+        _mark_names(path)
+
+
+def _hold_inode(path: Path) -> int:
+    """Return the inode of a file or directory, and keep the file system from giving it to another one."""
+    inode = path.stat().st_ino
+    if inode not in _held:
+        # To close any other kind of descriptor would release the locks of SQLite.
+        _held[inode] = os.open(path, os.O_PATH)
+    return inode
+
+
+def _find_content(path: Path) -> _Content:
+    inode = _hold_inode(path)
+    if inode not in _by_inode:
+        _by_inode[inode] = _Content(b"")
+    return _by_inode[inode]
+
+
+def _mark_names(directory: Path) -> None:
+    _names[_hold_inode(directory)] = {path.name: _find_content(path) for path in directory.iterdir() if path.is_file()}
 
 
 def _mark_file(path: Path) -> None:
-    content = _by_inode.setdefault(path.stat().st_ino, _Content(b""))
+    content = _find_content(path)
     with _lock:
         content.synced, content.changes = bytearray(path.read_bytes()), []
 
 
 def _list_files(folder: Path) -> list[Path]:
     return sorted(path for path in folder.rglob("*") if path.is_file())
+
+
+def _list_directories(folder: Path) -> list[Path]:
+    return sorted(path for path in (folder, *folder.rglob("*")) if path.is_dir())
 
 
 @contextlib.contextmanager
@@ -147,17 +179,37 @@ def follow_syncs() -> Iterator[None]:
     finally:
         library.sqlite3_vfs_register(previous, 1)
         _by_inode.clear()
+        _names.clear()
+        while _held:
+            os.close(_held.popitem()[1])
 
 
 def mark_as_synced(folder: Path) -> None:
-    """Count the content of the files in a folder as durable, because the test has written them. No agent may have them open."""
+    """Count the files in a folder as durable, because the test has written them. No agent may have them open."""
     if os.fsync is _fsync:
         for path in _list_files(folder):
             _mark_file(path)
+        for directory in _list_directories(folder):
+            _mark_names(directory)
 
 
 def read_synced(folder: Path) -> dict[Path, bytes]:
-    """Return the content that each file in a folder would have after a power failure at this moment."""
-    inodes = {path: path.stat().st_ino for path in _list_files(folder)}
+    """Return the files that a folder would have after a power failure at this moment, with their content."""
+    files = {
+        directory / name: content
+        for directory in _list_directories(folder)
+        for name, content in _names.get(directory.stat().st_ino, {}).items()
+        if not content.is_of_sqlite
+    }
+    files |= {path: content for path in _list_files(folder) if (content := _find_content(path)).is_of_sqlite}
     with _lock:
-        return {path: bytes(_by_inode[inode].synced) if inode in _by_inode else b"" for path, inode in inodes.items()}
+        return {path: bytes(content.synced) for path, content in files.items()}
+
+
+def replace_files(folder: Path, files: dict[Path, bytes]) -> None:
+    """Give a folder the files that `read_synced` has returned, and no others."""
+    for path in _list_files(folder):
+        if path not in files:
+            path.unlink()
+    for path, data in files.items():
+        path.write_bytes(data)

@@ -5,7 +5,7 @@ import contextlib
 import random
 from typing import Any, Final
 
-from tests.cluster.synced_files import follow_syncs, mark_as_synced, read_synced
+from tests.cluster.synced_files import follow_syncs, mark_as_synced, read_synced, replace_files
 from tests.cluster.virtual_agents import disk_of
 
 from .fleet import Fault, Fleet, Machine, Part
@@ -37,12 +37,12 @@ class Power(Part):
     def _switch_off(self, servers: list[Machine]) -> list[Fault]:
         """Kill the servers at one moment, and undo what they have not synced. Return the faults whose ends start them."""
         folders = [server.data_dir / name for server in servers if server.process for name in _FOLDERS]
-        files = {path: data for folder in folders for path, data in read_synced(folder).items()}
+        synced = {folder: read_synced(folder) for folder in folders}
         stopped = [self.fleet.stop(server) for server in servers]
         self.fleet.note(f"{servers} lose power")
         self.fleet.have_lost_power.update(servers)
-        for path, data in files.items():
-            path.write_bytes(data)
+        for folder, files in synced.items():
+            replace_files(folder, files)
         return stopped
 
     async def _write(self, machine: Machine, prefix: str) -> bool:
