@@ -11,6 +11,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 from unittest import mock
 
@@ -21,8 +22,9 @@ from discovery.http.fastpath.response_cache import CachedResponse
 
 from .background import Background
 from .directories import CATALOG, READS, Directory, Request, Shown, Verb
+from .faults import Faults
 from .fleet import REFUSED, Fleet, Machine, Response
-from .steps import operation
+from .steps import fault, operation
 
 _NODE: Final = "clients"
 """Node of the sessions for locks. They never end."""
@@ -48,6 +50,7 @@ class Clients(Background):
         *("read beside a change of leader", "read during a fault", "cached response", "batched reads", "stale read"),
         *("shared blocking query", "refused comparison", "deleted tree", "write without a response", "lookup over UDP"),
         *("transaction", "transaction on the catalog", "transaction that was rolled back"),
+        "leader that hears nothing while it writes",
     )
     pause_seconds = 0.45
 
@@ -83,6 +86,26 @@ class Clients(Background):
         for _ in range(rng.choice([3, 8])):
             self.begin(self.act())
             self.fleet.sleep(rng.choice([0, 0.001, 0.02]))
+
+    @fault(2)
+    def depose_writing_leader(self, rng: random.Random) -> bool:
+        """Let a leader hear nothing while it sends writes. Its successor commits them, so nothing may repeat them."""
+        fleet = self.fleet
+        leader = fleet.find_leader()
+        if leader not in fleet.list_sound():
+            return False
+        silence = partial(fleet.back_end.links.silence, both_ways=False)
+        fleet.find_part(Faults).separate(leader, [], lambda own, others: silence(others, own))
+        deafness = fleet.faults[-1]
+        for prefix in fleet.prefixes:
+            directory = Directory(f"{prefix}work{fleet.tick()}/", False, False)
+            self._directories.append(directory)
+            self.begin(self._write(directory, Verb("cas", "a"), leader))
+            self.begin(self._write(directory, Verb("set", "ab"), leader))
+        fleet.sleep(rng.choice([1.5, 3]))
+        fleet.end_fault(deafness)
+        self.count("leader that hears nothing while it writes", not fleet.faults)
+        return True
 
     # --- What clients do ---------------------------------------------------------------------------------------------
 

@@ -154,7 +154,7 @@ class Etcd(Part):
 
     async def _use_key(self) -> None:
         rng, lease = self._rng, self._rng.choice([0, 0, *self._leases[-3:]])
-        match rng.choices(["Put", "DeleteRange", "Txn", "Range", "Compact"], [6, 1.5, 6, 6, 0.8])[0]:
+        match rng.choices(["Put", "DeleteRange", "Txn", "Range", "Watch", "Compact"], [6, 1.5, 6, 6, 1.5, 0.8])[0]:
             case "Put":
                 request = self._create_put(rng.choice(_KEYS), lease)
                 if rng.random() < 0.15:
@@ -171,11 +171,17 @@ class Etcd(Part):
                 request = self._create_range()
                 request.serializable, request.revision = rng.random() < 0.3, rng.choice([0, self._pick_revision()])
                 await self._call("Range", request)
+            case "Watch":
+                # The server may still be delivering this write to its other watchers.
+                server, key = self._pick_server(), rng.choice(_KEYS)
+                if (put := await self._call("Put", self._create_put(key, 0), server=server)).response:
+                    await self._follow(m.WatchCreateRequest(key=key, start_revision=put.revision), server)
             case _:
                 # The record must not lose a revision.
-                revision = min(self._pick_revision(), self._model.revision)
+                revision = rng.choice([min(self._pick_revision(), self._model.revision), self._model.find_last_deletion()])
                 await self._call("Compact", m.CompactionRequest(revision=revision))
                 await self._call("Range", m.RangeRequest(**_ALL, revision=max(1, revision - rng.randrange(2))))
+                await self._follow(m.WatchCreateRequest(**_ALL, start_revision=revision))
 
     def _pick_range(self, chance_of_several: float) -> dict[str, Any]:
         return self._rng.choice(_RANGES) if self._rng.random() < chance_of_several else {"key": self._rng.choice(_KEYS)}
@@ -293,9 +299,9 @@ class Etcd(Part):
                 request.start_revision = await self._follow(request) or request.start_revision
                 await self._pause(0.1, 0.1, 1, 4)
 
-    async def _follow(self, request: Any, *, is_recorded: bool = False) -> int:
+    async def _follow(self, request: Any, server: Machine | None = None, *, is_recorded: bool = False) -> int:
         """Watch on one server for a while, and advance `start_revision`. Return `compact_revision` if it ends so, or 0."""
-        server, creation = self._pick_server(), m.WatchRequest(create_request=request)
+        server, creation = server or self._pick_server(), m.WatchRequest(create_request=request)
         try:
             async with (
                 asyncio.timeout(self._rng.choice([2, 5, 10])),

@@ -196,6 +196,10 @@ class Model:
         self.revision, self.states[revision], self._events[revision] = revision, {pair.key: pair for pair in pairs}, []
         self._bases.append(revision)
 
+    def find_last_deletion(self) -> int:
+        """Return the last revision of the record that has deleted a key, or 1."""
+        return next((each for each in reversed(self._events) if any(event.type == DELETE for event in self._events[each])), 1)
+
     def _list_states(self, floor: int, returned: float) -> list[State] | None:
         """Return the states that a call may have seen, or None if the record lacks some."""
         later = (each for each in self.calls if each.called > returned and each.response and each.method in _KEY_METHODS)

@@ -394,13 +394,17 @@ class Fleet:
         """Return the agent for a request: mostly a sound one."""
         return rng.choice((self.list_sound() if rng.random() < 0.75 else self.list_running()) or self.machines)
 
+    def find_leader(self) -> Machine:
+        """Return the server that most of the running ones name as their leader. Without a leader, return the first server."""
+        asked = [server for server in self.list_running() if server.is_server]
+        named = b"".join(self.request(server, "GET", "/v1/status/leader", timeout=0.1).body for server in asked)
+        return max(self.servers, key=lambda server: named.count(f'"{server.address}:'.encode()))
+
     def pick_victim(self, rng: random.Random, *, only_servers: bool = False) -> Machine:
         """Return the agent for a fault: mostly a server, and often the leader."""
         chance, machine = rng.random(), rng.choice(self.servers)
         if chance < 0.3:
-            asked = [server for server in self.list_running() if server.is_server]
-            named = b"".join(self.request(server, "GET", "/v1/status/leader", timeout=0.1).body for server in asked)
-            return max(self.servers, key=lambda server: named.count(f'"{server.address}:'.encode()))
+            return self.find_leader()
         return machine if only_servers or chance < 0.8 else rng.choice([each for each in self.machines if not each.is_server])
 
     # --- Time and requests -------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import START_SECONDS
 
+from .catalog import Catalog
 from .clients import Clients
 from .commands import Commands, Recovery
 from .connections import Style
@@ -25,6 +26,7 @@ from .faults import Faults
 from .fleet import Fleet, Part
 from .hostile import Hostile
 from .keys import Keys
+from .long_work import LongWork
 from .management import Management
 from .operators import Operators
 from .options import Options
@@ -57,6 +59,8 @@ PARTS: Final = (
     Recorders,
     Options,
     Sessions,
+    Catalog,
+    LongWork,
 )
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
@@ -76,7 +80,7 @@ FIRST_REVOCATION_SEED: Final = 5_000_000
 RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys, Clients)
 FIRST_RECOVERY_SEED: Final = 6_000_000
 """The fleets of this seed and all later ones have one datacenter without a range, and lose their majority for good."""
-CI_SEEDS: Final = (0, 2, 3)
+CI_SEEDS: Final = (3, 4)
 """Seeds with one datacenter that each run of the suite has. Together they meet all `situations` of the parts."""
 MIN_OPERATIONS: Final = 100
 MIN_FAULTS: Final = 5
@@ -166,6 +170,15 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     while (missing := MIN_OPERATIONS + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < MIN_FAULTS:
         names = [name for name in weights if missing > 0 or KINDS[name].is_fault]
         yield Step(rng.choices(names, [weights[name] for name in names])[0], rng.randrange(1000))
+
+
+def predict_steps(seed: int) -> list[str]:
+    """Return the names of the first steps of a seed, without running it."""
+    counts, names = Counter[str](), []
+    for step in _generate(seed, counts):
+        counts[step.name] += 1
+        names.append(step.name)
+    return names
 
 
 def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:

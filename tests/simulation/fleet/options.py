@@ -16,6 +16,7 @@ from .fleet import REQUEST_SECONDS, Fleet, Machine, Part
 from .model import CRITICAL, PASSING
 from .services import Target
 from .steps import fault, operation
+from .watchers import Watchers
 
 _WARNING: Final = "warning"
 _SERVICE: Final = "bulk"
@@ -56,6 +57,7 @@ class Options(Part):
         "warning hidden by only_passing",
         "bulk registration refused",
         "answers of an agent without servers",
+        "instance removed while an agent was cut off",
         "expired token refused",
         "result held back by a threshold",
         "event received",
@@ -172,9 +174,14 @@ class Options(Part):
         paths = (_HEALTH_PATH, f"{_HEALTH_PATH}?cached", _LOCAL_PATH)
         if before is None or not before.rr or any(fleet.request(client, "GET", path).status != 200 for path in paths):
             return False
-        others = [each for each in fleet.machines if each is not client]
+        others, node = [each for each in fleet.machines if each is not client], {"Node": f"missed{fleet.tick()}"}
+        # The agent must notice afterwards that this instance was removed while it was cut off.
+        fleet.request(client, "PUT", "/v1/catalog/register", node | {"Address": "192.0.2.9", "Service": {"Service": "missed"}})
+        fleet.find_part(Watchers).add(client, "health/service/missed?", "stale&")
+        fleet.sleep(0.2)
         fleet.find_part(Faults).separate(client, others, rng.choice([fleet.back_end.links.cut, fleet.back_end.links.silence]))
         isolation = fleet.faults[-1]
+        removal = fleet.spawn(rng.choice(fleet.servers).send("PUT", "/v1/catalog/deregister", node))
         fleet.sleep(_TOKEN_TTL_SECONDS + 1 + _HOLD_SECONDS * (choice.down_policy == "deny"))
         where, keeps_tokens = f"{client} with {choice} and without servers", choice.down_policy != "deny"
         works = dict(zip(paths, (False, choice.has_http_cache and keeps_tokens, keeps_tokens), strict=True))
@@ -190,6 +197,7 @@ class Options(Part):
         for path, request in requests.items():
             assert (request.result().status == 200) == works[path], f"{where} answers {path} with {request.result()}"
         self.count("answers of an agent without servers")
+        self.count("instance removed while an agent was cut off", removal.done() and removal.result().status == 200)
         after = lookup.result()
         assert after is not None, f"DNS on {where} does not respond"
         if not (choice.has_dns_cache or choice.serves_stale):

@@ -429,6 +429,8 @@ class Sessions(Part):
             if call.tick > self._restored:
                 call.response, call.is_calm = _UNKNOWN, False
             is_unsynced = call.kind == "create" and f"Missing check '{_NAME}".encode() in call.response.body
+            # A node that had failed at the time of a backup stays critical after the restore, until its agent has synced.
+            is_unsynced |= b"'serfHealth' is in critical state" in call.response.body and call.called < self.fleet.patient_until
             is_answered = call.is_ok or call.misses_session or is_unsynced or (call.kind, call.response.status) == ("read", 404)
             assert is_answered or not call.is_calm, f"a request fails without a fault: {call}"
         checks = self.fleet.call(self.fleet.servers[0], "GET", "/v1/health/state/any")

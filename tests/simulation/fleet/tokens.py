@@ -19,11 +19,12 @@ _WITH_BAD_SERVER_SECONDS: Final = 38.0
 
 @dataclass
 class _Token:
-    """Token with a policy of its own. `is_valid` is None if a change has had no response."""
+    """Token with a policy of its own, directly or through a `role`. `is_valid` is None if a change has had no response."""
 
     secret: str
     accessor: str
     policy: str
+    role: str = ""
     is_valid: bool | None = True
     changed_at: float = 0.0
 
@@ -40,8 +41,8 @@ class Tokens(Background):
         super().prepare()
         for prefix in self.fleet.prefixes:
             self.fleet.call(self.fleet.servers[0], "PUT", f"/v1/kv/{prefix}guarded", b"value")
-        for number in range(2):
-            self.create_token(random.Random(number))
+        for step in [self.create_token] * 5 + [self.revoke_token] * 3:
+            step(self.rng)
 
     def _list_probes(self) -> list[tuple[str, str]]:
         """Return requests that the agent, any server and the leader of each group decide."""
@@ -76,12 +77,16 @@ class Tokens(Background):
         """Create a token, and use it everywhere, so that the agents cache it."""
         fleet, machine, secret = self.fleet, self.fleet.pick(rng), self.fleet.create_id()
         response = policy = fleet.request(machine, "PUT", "/v1/acl/policy", {"Name": secret, "Rules": _RULES})
-        if policy.status == 200:
-            response = fleet.request(machine, "PUT", "/v1/acl/token", {"SecretID": secret, "Policies": [{"Name": secret}]})
+        links, role = {"Policies": [{"Name": secret}]}, ""
+        if response.status == 200 and rng.random() < 0.5:
+            response = fleet.request(machine, "PUT", "/v1/acl/role", {"Name": secret, **links})
+            links, role = {"Roles": [{"Name": secret}]}, response.json()["ID"] if response.status == 200 else ""
+        if response.status == 200:
+            response = fleet.request(machine, "PUT", "/v1/acl/token", {"SecretID": secret, **links})
         assert response.status == 200 or fleet.has_had_outage, f"new token on {machine}: {response}"
         if response.status != 200:
             return False
-        self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"], changed_at=fleet.now()))
+        self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"], role, changed_at=fleet.now()))
         for each in fleet.list_running():
             for method, path in self._list_probes():
                 fleet.spawn(each.send(method, path, token=secret))
@@ -89,18 +94,14 @@ class Tokens(Background):
 
     @operation(2.5)
     def revoke_token(self, rng: random.Random) -> bool:
-        """Delete a token or its policy, or remove the rules. Then try the token when the documented time has passed."""
+        """Delete or empty a token, its role or its policy. Then try the token when the documented time has passed."""
         fleet, valid = self.fleet, [token for token in self._tokens if token.is_valid]
         if not valid:
             return False
         machine, token = fleet.pick(rng), rng.choice(valid)
-        method, path, body = rng.choice(
-            [
-                ("DELETE", f"/v1/acl/token/{token.accessor}", None),
-                ("DELETE", f"/v1/acl/policy/{token.policy}", None),
-                ("PUT", f"/v1/acl/policy/{token.policy}", {"Name": token.secret, "Rules": ""}),
-            ]
-        )
+        paths = [f"token/{token.accessor}", f"policy/{token.policy}", *[f"role/{token.role}"] * 2 * bool(token.role)]
+        method, path = rng.choice(["DELETE", "PUT"]), f"/v1/acl/{rng.choice(paths)}"
+        body = None if method == "DELETE" else {"Description": "empty"} if "/token/" in path else {"Name": token.secret}
         token.is_valid = None
         response = fleet.request(machine, method, path, body)
         fleet.note(f"{method} {path} on {machine}: {response.status}")
@@ -122,6 +123,7 @@ class Tokens(Background):
                 response = await machine.send(method, path, token=token.secret)
                 text = f"{method} {path} on {machine} with {token}: {response.status} {response.body[:100]!r}"
                 assert (response.status in (200, 404)) == token.is_valid, text
+                assert response.status in (200, 403, 404) or self.fleet.has_had_outage, text
                 self.count("probe with a valid token" if token.is_valid else "probe with a revoked token")
 
         async def probe_all() -> None:
