@@ -152,27 +152,31 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
 }
 """The same for bugs that need several datacenters."""
-LIKELY_SEEDS: Final = {
-    "lost-log-votes": 31,
-    "lost-log-never-returns": 46,
-    "range-trusts-stuck-server": 74,
-    "filter-matches-missing-key": 20,
-    "registration-ends-maintenance": 53,
-    "new-tags-reverted": 0,
-    "bad-disk-keeps-leading": 59,
-    "slow-disk-keeps-leading": 33,
-    "former-server-stays": 80,
-    "history-skips-versions": 49,
-    "follower-reports-unhealthy": 0,
-    "etcd-reads-own-copy": 1,
-    "etcd-lease-keeps-moved-key": 1,
-    "cache-shared-between-datacenters": 1_000_055,
-    "promoted-secondary-bootstraps": 1_000_018,
-    "restore-not-replicated": 1_000_022,
-    "replication-stops": 1_000_059,
-    "empty-primary-copied": 1_000_039,
+NEEDED_STEPS: Final = {
+    "lost-log-votes": "lose_log lose_data_keep_id fail_power_everywhere",
+    "lost-log-never-returns": "lose_log",
+    "range-trusts-stuck-server": "hang_disk revoke_token",
+    "filter-matches-missing-key": "register_service settle",
+    "registration-ends-maintenance": "toggle_maintenance register_again",
+    "new-tags-reverted": "register_service register_again",
+    "bad-disk-keeps-leading": "slow_disk",
+    "slow-disk-keeps-leading": "slow_disk",
+    "former-server-stays": "turn_server_into_client",
+    "history-skips-versions": "write_versions kill",
+    "log-not-synced": "fail_power_everywhere",
+    "snapshot-not-synced": "fail_power_everywhere",
+    "snapshot-lacks-table": "fall_behind",
+    "follower-replies-before-write": "fail_power_everywhere",
+    "cache-shared-between-datacenters": "watch_with_token revoke_rights",
+    "promoted-secondary-bootstraps": "promote_datacenter",
+    "restore-not-replicated": "save_datacenter write_policy restore_datacenter",
+    "replication-stops": "write_token revoke_rights separate_datacenters",
+    "empty-primary-copied": "rebuild_datacenter",
 }
-"""Seed that has last found each bug. The test tries it first, because a search of the others can take half an hour."""
+"""Steps without which a bug hardly shows. The test first tries the seeds that have many of them, because a seed takes minutes.
+
+The clients in the background find the other bugs.
+"""
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """Generated histories of whole fleets. `scripts/simulate` runs more seeds, and reduces failures."""
 
-import warnings
+import math
 
 import pytest
 
@@ -16,9 +16,10 @@ from .history import (
     MIN_OPERATIONS,
     Step,
     count_faults,
+    predict_steps,
     simulate,
 )
-from .planted import BUGS, FEDERATION_BUGS, LIKELY_SEEDS, plant
+from .planted import BUGS, FEDERATION_BUGS, NEEDED_STEPS, plant
 
 
 def list_seeds(first: int, short: int, long: int) -> list[object]:
@@ -73,11 +74,10 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
 @pytest.mark.parametrize("bug", BUGS | FEDERATION_BUGS)
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
     first = 0 if bug in BUGS else FIRST_FEDERATION_SEED
-    seeds = sorted(range(first, first + 100), key=lambda seed: seed != LIKELY_SEEDS.get(bug))
+    needed = NEEDED_STEPS.get(bug, "").split()
+    seeds = sorted(range(first, first + 100), key=lambda seed: -math.prod(map(predict_steps(seed).count, needed)))
     with plant(bug):
         failed = next((result for result in map(simulate, seeds) if result.failure), None)
     assert failed, "100 seeds do not find it"
-    if failed.seed != seeds[0]:
-        warnings.warn(f"Seed {failed.seed} finds {bug}. Record it in LIKELY_SEEDS.", stacklevel=1)
     without_bug = simulate(failed.seed, failed.steps)
     assert not without_bug.failure, without_bug.describe()
