@@ -9,7 +9,7 @@ import asyncio
 import copy
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -47,7 +47,7 @@ class _Session(NamedTuple):
 class View(NamedTuple):
     """`extract` takes the decoded response, and returns what is compared with `rows`."""
 
-    rows: set[object]
+    rows: Set[object]
     extract: Callable[[Any], Iterable[object]]
 
 
@@ -105,7 +105,7 @@ class _Model:
             f"kv/{self.name}?": View({self.lock} - {None}, lambda entries: [each.get("Session", "") for each in entries or ()]),
         }
         for node in self.nodes:
-            rows = {(node, self.addresses[node])} if node in self.addresses else set[object]()
+            rows: set[object] = {(node, self.addresses[node])} if node in self.addresses else set()
             rows |= {(key[1], *service) for key, service in self.services.items() if key[0] == node}
             sessions = {session_id for session_id, session in self.sessions.items() if session.node == node}
             views[f"catalog/node/{node}?"] = views[f"catalog/node-services/{node}?"] = View(rows, _read_node_services)

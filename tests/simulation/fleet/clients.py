@@ -103,8 +103,8 @@ class Clients(Background):
             self.begin(self._write(directory, Verb("cas", "a"), leader))
             self.begin(self._write(directory, Verb("set", "ab"), leader))
         fleet.sleep(rng.choice([1.5, 3]))
+        self.count("leader that hears nothing while it writes", fleet.has_one_bad_server_at_most())
         fleet.end_fault(deafness)
-        self.count("leader that hears nothing while it writes", not fleet.faults)
         return True
 
     # --- What clients do ---------------------------------------------------------------------------------------------
