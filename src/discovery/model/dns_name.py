@@ -1,10 +1,14 @@
-"""Domain names and their limits (RFC 1035, section 2.3.4), for the configuration and the DNS server."""
+"""Domain names and their limits (RFC 1035, section 2.3.4), and the names of the catalog that DNS cannot express."""
 
+import re
 from typing import Final
 
 MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
 Name = tuple[bytes, ...]
+_SPECIAL_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.-]")
+"""The agent resolves names with these, but resolvers such as that of the C library refuse or convert them."""
+_SHORTEST_SUFFIX: Final = ".node.a"
 
 
 def parse_name(text: str) -> Name:
@@ -14,3 +18,22 @@ def parse_name(text: str) -> Name:
     if not all(0 < len(label) <= MAX_LABEL_BYTES for label in labels) or sum(map(len, labels)) + len(labels) >= MAX_NAME_BYTES:
         raise ValueError(f"{text!r} is not a valid DNS name")
     return labels
+
+
+def explain_service_name(name: str) -> str:
+    """Return why programs cannot look up a service in DNS, as a clause such as "it has a dot, …", or an empty text."""
+    return "it has a dot, and DNS reads the part before a dot as a tag" if "." in name else explain_dotted_name(name)
+
+
+def explain_dotted_name(name: str) -> str:
+    """Return the same for a node, a tag or a prepared query, whose names may have dots."""
+    if special := _SPECIAL_CHARACTER.search(name):
+        return f"it has the character {special[0]!r}, which most resolvers refuse"
+    labels = name.split(".")
+    if not all(labels):
+        return "it begins or ends with a dot, or has two in a row" if name else "it is empty"
+    if max(map(len, labels)) > MAX_LABEL_BYTES:
+        return f"it has more than {MAX_LABEL_BYTES} characters" + (" between two dots" if len(labels) > 1 else "")
+    if len(name + _SHORTEST_SUFFIX) + 1 >= MAX_NAME_BYTES:
+        return f"with the domain, it has more than {MAX_NAME_BYTES - 2} characters"
+    return ""
