@@ -1,4 +1,8 @@
-"""Requests to the HTTP API of an agent."""
+"""Requests to the HTTP API of an agent.
+
+The token in a file can be replaced at any time, also during a blocking query. So a read or a refusal counts only if its token is
+still the current one. Otherwise the request is repeated. All requests of the library pass through this rule.
+"""
 
 import logging
 import math
@@ -20,8 +24,11 @@ log: Final = logging.getLogger("discovery_client")
 
 DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 _IDLE_SECONDS: Final = 30.0
+_MAX_ATTEMPTS: Final = 3
 _START_SECONDS: Final = 15.0
 """Time after an outage in which Consul may refuse a valid token, because it has not loaded its tokens yet."""
+_REPLACEMENT_SECONDS: Final = 15.0
+"""Time for which waits retry with an unknown token from a file. The file may follow late, or be ahead of a server."""
 _NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
 
 Params = Mapping[str, str | int] | Sequence[tuple[str, str | int]]
@@ -49,6 +56,10 @@ class ApiError(AgentError):
 
 class PermissionDenied(ApiError):
     """Response with status 403: the token is unknown or lacks a permission."""
+
+
+class _TokenInTransition(PermissionDenied):
+    """Refusal of a token that is probably being replaced."""
 
 
 @dataclass(frozen=True)
@@ -99,6 +110,10 @@ class Connection:
         # A secret that was made from a file often ends with a line break, which no header may contain.
         self._token = token and token.strip()
         self._token_file = token_file
+        self._token_from_file = ""
+        self._has_succeeded = False
+        self._unknown_since: dict[str | None, float] = {}
+        """Time at which the agent first called a token unknown."""
         self._failed_at = -math.inf
         self._filtered_paths: set[str] = set()
         tls = (tls or _create_tls_context()) if has_tls else None
@@ -121,29 +136,26 @@ class Connection:
         A `GET` returns status 404 as a response, because a missing key has an index too. Raises `ApiError` for other error
         statuses, and `AgentUnavailable`.
         """
-        target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(params)}" if params else "")
+        query = list(params.items() if isinstance(params, Mapping) else params or ())
         headers = {"Host": self._url.netloc.rpartition("@")[2]}
-        if token := self._read_token():
-            headers["X-Consul-Token"] = token
         if json is not None:
             data, headers["Content-Type"] = dumps(json), "application/json"
-        request = {
-            "method": method,
-            "url": httpcore.URL(scheme=self._url.scheme, host=self._url.hostname or "", port=self._port, target=target),
-            "headers": headers,
-            "content": data.encode() if isinstance(data, str) else data,
-            "extensions": {"sni_hostname": self._tls_server_name},
-        }
-        try:
-            response = await self.runtime.send(request, timeout)
-        except _NO_RESPONSE as error:
-            self._failed_at = time.monotonic()
-            is_late = isinstance(error, TimeoutError | httpcore.TimeoutException)
-            reason = f"no response within {timeout or 0:.3g} s" if is_late else str(error) or repr(error)
-            raise AgentUnavailable(f"the agent at {self.address} is unavailable: {reason}") from error
+        token = self.read_token()
+        for repeats_left in reversed(range(_MAX_ATTEMPTS)):
+            target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(query)}" if query else "")
+            response = await self._send(method, target, headers | ({"X-Consul-Token": token} if token else {}), data, timeout)
+            # A list is not refused: it leaves out what the former token may no longer read.
+            may_repeat = repeats_left and (method == "GET" or response.status == 403)
+            if not may_repeat or (current := self.read_token()) == token:
+                break
+            token = current
+            if method == "GET":
+                # A blocking query has already waited.
+                query = [(name, value) for name, value in query if name not in ("index", "wait")]
         content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
         if response.status >= 300 and (method, response.status) != ("GET", 404):
-            raise self._create_error(response.status, content.decode(errors="replace").strip())
+            raise self._create_error(response.status, content.decode(errors="replace").strip(), token)
+        self._has_succeeded = True
         if fields.get("x-consul-results-filtered-by-acls") == "true" and path not in self._filtered_paths:
             self._filtered_paths.add(path)
             log.warning("the result of %s is incomplete, because the token may not read all of it", path)
@@ -153,20 +165,49 @@ class Connection:
         except ValueError as error:
             raise ApiError(response.status, f"invalid response: {error}") from error
 
-    def _create_error(self, status: int, text: str) -> AgentError:
+    async def _send(
+        self, method: str, target: str, headers: dict[str, str], data: bytes | str | None, timeout: float | None
+    ) -> httpcore.Response:
+        request = {
+            "method": method,
+            "url": httpcore.URL(scheme=self._url.scheme, host=self._url.hostname or "", port=self._port, target=target),
+            "headers": headers,
+            "content": data.encode() if isinstance(data, str) else data,
+            "extensions": {"sni_hostname": self._tls_server_name},
+        }
+        try:
+            return await self.runtime.send(request, timeout)
+        except _NO_RESPONSE as error:
+            self._failed_at = time.monotonic()
+            is_late = isinstance(error, TimeoutError | httpcore.TimeoutException)
+            reason = f"no response within {timeout or 0:.3g} s" if is_late else str(error) or repr(error)
+            raise AgentUnavailable(f"the agent at {self.address} is unavailable: {reason}") from error
+
+    def _create_error(self, status: int, text: str, token: str | None) -> AgentError:
         if status == 500:
             self._failed_at = time.monotonic()
         if status != 403:
             return ApiError(status, text)
-        if "ACL not found" in text and time.monotonic() < self._failed_at + _START_SECONDS:
+        if "ACL not found" not in text:
+            return PermissionDenied(status, text)
+        now = time.monotonic()
+        if now < self._failed_at + _START_SECONDS:
             return AgentUnavailable(f"the agent at {self.address} is starting, or the token is unknown: {text}")
+        if self._token_file and self._has_succeeded and now < self._unknown_since.setdefault(token, now) + _REPLACEMENT_SECONDS:
+            return _TokenInTransition(status, text)
         return PermissionDenied(status, text)
 
-    def _read_token(self) -> str | None:
-        try:
-            token = Path(self._token_file).read_text().strip() if self._token_file else self._token
-        except OSError as error:
-            raise AgentError(f"cannot read the token file: {error}") from error
+    def read_token(self) -> str | None:
+        """Return the current token. Raises `AgentError`."""
+        token = self._token
+        if self._token_file:
+            # While it is being replaced, the file can be empty or missing. Its last token then stays in use.
+            try:
+                token = self._token_from_file = Path(self._token_file).read_text().strip() or self._token_from_file
+            except OSError as error:
+                if not (self._token_from_file and isinstance(error, FileNotFoundError)):
+                    raise AgentError(f"cannot read the token file: {error}") from error
+                token = self._token_from_file
         # The error of the HTTP library would contain the token.
         if token and not (token.isascii() and token.isprintable()):
             raise AgentError("the token is invalid: expected one line of ASCII characters")
@@ -175,7 +216,9 @@ class Connection:
 
 def is_temporary(error: AgentError) -> bool:
     """Return whether the same request may succeed later."""
-    return isinstance(error, AgentUnavailable) or (isinstance(error, ApiError) and (error.status == 429 or error.status >= 500))
+    if isinstance(error, AgentUnavailable | _TokenInTransition):
+        return True
+    return isinstance(error, ApiError) and (error.status == 429 or error.status >= 500)
 
 
 def read_flag(variable: str, *, default: bool) -> bool:

@@ -271,9 +271,12 @@ class Contender:
         try:
             # Destroying the session while it holds the key would start the lock-delay.
             if self.may_hold:
-                # If the token may not write the key, it can still destroy the session.
-                with suppress(PermissionDenied):
+                try:
                     await self._write("release", self._ttl / 3)
+                except PermissionDenied as error:
+                    # If the token may not write the key, it can still destroy the session.
+                    if is_temporary(error):
+                        raise
                 self.may_hold = False
             await self._request("PUT", f"/v1/session/destroy/{self._session}", self._ttl / 3)
         except AgentError as error:

@@ -107,6 +107,8 @@ class Registration:
         self._group = WorkerGroup(_digest(f"{service.client.address} {service.instance_id}"))
         self._process_id = os.getpid()
         self._is_registered = False
+        self._token: str | None = None
+        """Token of the last registration. The agent keeps using it to report the instance to the servers."""
         self._state = ""
         """Subject of the last log line."""
         self._has_warned = False
@@ -145,8 +147,10 @@ class Registration:
             try:
                 with _no_fork:
                     # The first registration is unconditional, because it may replace the definition of an older version.
-                    if not (self._is_registered and self._report_health()):
+                    token = self._service.client._connection.read_token()
+                    if not (self._is_registered and token == self._token and self._report_health()):
                         self._register()
+                        self._token = token
             # No failure may end this thread: the instance would never be registered again.
             except Exception as error:
                 advice = (
