@@ -32,6 +32,7 @@ acl {
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
 telemetry {
   prometheus_retention_time = "60s"
+  disable_hostname          = true
 }
 
 # Allow script checks, but only if they are defined in the files of this folder.

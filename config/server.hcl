@@ -32,6 +32,7 @@ acl {
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
 telemetry {
   prometheus_retention_time = "60s"
+  disable_hostname          = true
 }
 
 # The servers elect the first leader when this number of them has joined.

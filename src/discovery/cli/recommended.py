@@ -69,6 +69,7 @@ acl {{
 # Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
 telemetry {{
   prometheus_retention_time = "60s"
+  disable_hostname          = true
 }}
 """
 _SERVER: Final = """
