@@ -1,6 +1,9 @@
 """HTTP client for the agent's API, over TCP, TLS or a Unix socket, with one connection per request.
 
 Errors are worded like those of Go's client, because scripts match them.
+
+If an endpoint has several servers, a request goes to the first one that accepts a connection. With TLS, that includes the
+handshake, which a silent server fails. A request that has been sent is never repeated.
 """
 
 import base64
@@ -8,6 +11,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import socket
 import ssl
 import sys
@@ -35,6 +39,11 @@ Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
 """Query parameters. True becomes a name without a value. False, None and empty text are omitted."""
 
 _CONNECT_SECONDS: Final = 30.0
+_NEXT_SERVER_SECONDS: Final = 3.0
+"""Time for a connection while another server remains to be tried."""
+_CHANGES_AGENT: Final = re.compile(r"/v1/agent/(?!force-leave/)")
+"""Paths whose writes change the agent that receives them, so that no other server can stand in."""
+_FORWARDED: Final = re.compile(r"\A(rpc error making call: )+")
 _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
@@ -68,7 +77,9 @@ class StatusError(RequestError):
         self.is_html = body.lstrip()[:20].lower().startswith((b"<!doctype", b"<html", b"<head", b"<body", b"<h1", b"<?xml"))
         self.text = "a web page, probably from another program than an agent" if self.is_html else body.decode(errors="replace")
         self.kind = find_kind(self.text, status)
-        super().__init__(f"Unexpected response code: {status} ({self.text})", advice)
+        # Each agent that forwards a request adds a prefix. For a refusal, the path of the request does not matter at all.
+        text = _FORWARDED.sub("" if status == 403 else r"\1", self.text)
+        super().__init__(f"Unexpected response code: {status} ({text})", advice)
 
 
 class ProtocolError(OSError):
@@ -195,25 +206,52 @@ class Client(NamedTuple):
         """Send a request over a new connection, and yield the response. Raise `OSError`."""
         encoded = _encode_body(body)
         length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
-        headers = self._headers()
+        endpoint, connection = self._open(method, target)
+        headers = {"Host": _format_host(endpoint), **self._headers()}
         if length or method in ("PUT", "POST"):
             headers["Content-Length"] = str(length)
         chunks = [encoded] if isinstance(encoded, bytes) else self._read_chunks(encoded)
-        with _connect(self.endpoint, self.timeout_seconds or _CONNECT_SECONDS) as connection:
+        with connection:
             # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
             connection.settimeout(self.timeout_seconds)
             with send_request(connection, method, target, headers, chunks if length else ()) as response:
                 yield response
+
+    def _open(self, method: str, target: str) -> tuple[Endpoint, socket.socket]:
+        """Connect to the first server that responds. Raises `OSError`, the one of the first server."""
+        timeout, servers = self.timeout_seconds or _CONNECT_SECONDS, self.endpoint.servers
+        if not servers or _changes_agent(method, target):
+            return self.endpoint, _connect(self.endpoint, timeout)
+        order, errors = list(servers), list[OSError]()
+        for authority in order:
+            endpoint = self.endpoint.move_to(authority)
+            try:
+                connection = _connect(endpoint, timeout if authority == order[-1] else min(timeout, _NEXT_SERVER_SECONDS))
+            except OSError as error:
+                errors.append(error)
+                continue
+            if errors:
+                servers.sort(key=authority.__ne__)
+                print(f"Warning: no connection to {', '.join(order[: len(errors)])}, using {authority}", file=sys.stderr)
+            return endpoint, connection
+        raise errors[0]
 
     @contextlib.contextmanager
     def _translate_errors(self, method: str, target: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            url = hide_credentials(f"{self.endpoint.url}{target}")
-            reason, advice = self._describe_error(error), ""
-            if isinstance(error, ssl.SSLError) and self.endpoint.token_source is not None:
+            endpoint, servers = self.endpoint, self.endpoint.servers or []
+            if servers and not _changes_agent(method, target):
+                endpoint = endpoint.move_to(servers[0])
+            url = hide_credentials(f"{endpoint.url}{target}")
+            reason, advice = self._replace(endpoint=endpoint)._describe_error(error), ""
+            if isinstance(error, ssl.SSLError) and endpoint.token_source is not None:
                 advice = next((text for cause, text in _TLS_ADVICE.items() if cause in reason), "")
+            if others := ", ".join(endpoint.move_to(one).url for one in servers if one != endpoint.authority):
+                reason += f". The other servers are {others}"
+                if _changes_agent(method, target):
+                    advice = advice or "This request changes only one agent. To send it to another one, set -http-addr."
             raise RequestError(f'{method.capitalize()} "{url}": {reason}', advice) from None
 
     def _describe_error(self, error: OSError) -> str:
@@ -235,7 +273,7 @@ class Client(NamedTuple):
         return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}{hint}"
 
     def _headers(self) -> dict[str, str]:
-        headers = {"Host": _format_host(self.endpoint), "User-Agent": "discovery"}
+        headers = {"User-Agent": "discovery"}
         if self.endpoint.token:
             headers["X-Consul-Token"] = self.endpoint.token
         if self.endpoint.user is not None:
@@ -259,6 +297,10 @@ def error_context(text: str, code: int = 1) -> Iterator[None]:
         yield
     except RequestError as error:
         raise CommandError(f"{text}: {error}", code) from None
+
+
+def _changes_agent(method: str, target: str) -> bool:
+    return method != "GET" and _CHANGES_AGENT.match(target) is not None
 
 
 def _flatten_params(params: Params) -> Iterator[tuple[str, str]]:

@@ -45,6 +45,8 @@ SERVER_FLAGS: Final = (
 )  # fmt: skip
 """Flags of commands whose response comes from the servers."""
 
+SERVERS_VARIABLE: Final = "DISCOVERY_SERVERS"
+"""URLs of servers, separated by spaces. If CONSUL_HTTP_ADDR is the first of them, the others stand in for it."""
 _TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-server-name")
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 _ERROR_PREFIX: Final = "Error connecting to Consul agent: "
@@ -77,10 +79,17 @@ class Endpoint(NamedTuple):
     """Opens each connection, instead of `host` and `port`. Child processes of the agent use it."""
     token_source: str | None = None
     """Flag or variable that has set `token`, or empty text if none has. None: the program chose the credentials itself."""
+    servers: list[str] | None = None
+    """`authority` and those of the servers that stand in for it. The client moves the one that responds to the front."""
 
     @property
     def url(self) -> str:
         return f"{'https' if self.tls else 'http'}://{self.authority}"
+
+    def move_to(self, authority: str) -> "Endpoint":
+        """Return the endpoint of another agent, with the same credentials. Raises `CommandError`."""
+        host, port = _split_host_port(authority, 443 if self.tls else 80)
+        return self._replace(host=host, port=port, authority=authority, servers=None)
 
 
 def resolve_endpoint(args: Arguments) -> Endpoint:
@@ -98,9 +107,15 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     (token, source), user = settings.token(), os.environ.get("CONSUL_HTTP_AUTH")
     if scheme == "unix":
         return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user, token_source=source)
-    host, port = _split_host_port(rest.rstrip("/"), 443 if scheme == "https" else 80)
     tls = settings.tls() if scheme == "https" else None
-    return Endpoint(host=host, port=port, authority=rest.rstrip("/"), tls=tls, token=token, user=user, token_source=source)
+    endpoint = Endpoint(tls=tls, token=token, user=user, token_source=source).move_to(rest.rstrip("/"))
+    urls = os.environ.get(SERVERS_VARIABLE, "").split()
+    # Any other address is a choice of one agent, or belongs to another cluster.
+    if args.text("http-addr") or urls[:1] != [address]:
+        return endpoint
+    if others := [url for url in urls if not url.startswith(f"{scheme}://")]:
+        raise CommandError(f"{_ERROR_PREFIX}{others[0]} in {SERVERS_VARIABLE} does not start with {scheme}://")
+    return endpoint._replace(servers=[url.partition("://")[2].rstrip("/") for url in urls])
 
 
 def resolve_tls_files(args: Arguments) -> TlsFiles:

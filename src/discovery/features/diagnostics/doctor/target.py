@@ -142,6 +142,9 @@ def _create_client(args: Arguments, options: Options | None) -> Client:
     if options and not args.text("http-addr") and not os.environ.get("CONSUL_HTTP_ADDR"):
         args = args._replace(values={**args.values, "http-addr": _find_http_address(options)})
     endpoint = resolve_endpoint(args)
+    if options:
+        # A configuration belongs to one agent, so no other server can stand in.
+        endpoint = endpoint._replace(servers=None)
     if options and endpoint.tls and not (endpoint.tls.ca_file or endpoint.tls.ca_path):
         https = options.tls.https
         endpoint = endpoint._replace(tls=endpoint.tls._replace(ca_file=https.ca_file, ca_path=https.ca_path))

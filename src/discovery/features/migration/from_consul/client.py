@@ -77,7 +77,7 @@ class ConsulAgent:
             return self
         host, endpoint = find_host(server), self.client.endpoint
         try:
-            at_host = endpoint._replace(host=host, authority=join_host_port(host, endpoint.port))
+            at_host = endpoint._replace(host=host, authority=join_host_port(host, endpoint.port), servers=None)
             agent = ConsulAgent(self.client._replace(endpoint=at_host))
             if agent.config["NodeID"] == server.id:
                 return agent
