@@ -63,6 +63,49 @@ def test_token_of_named_client_writes_only_its_node(tmp_path: Path, start: Start
     assert not succeeds(server, "GET", "acl/token/self", secret)
 
 
+def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, start: Start) -> None:
+    first, web, spare = (fresh_address() for _ in range(3))
+    init(tmp_path, first)
+    server, record = start("s1", first), json.loads((tmp_path / "cluster.json").read_text())
+    admin = partial(call, server, token=record["tokens"]["management"])
+    until(lambda: succeeds(server, "GET", "acl/token/self", record["tokens"]["metrics"]), "the tokens")
+    result = init(tmp_path, first)
+    assert result["ClusterDifferences"] == []
+    assert result["NotCompared"] == []
+
+    key = "A" * 43 + "="
+    for method in ("POST", "PUT"):
+        assert admin(method, "operator/keyring", {"Key": key})[0] == 200
+    assert "cluster.json" in init(tmp_path, f"-client={web}", first)["Different"]
+    assert read_setting(tmp_path / web / "secrets.hcl", "encrypt") == key
+
+    # The policy as release 0.3.0 creates it, a revoked token, and a management token that is only in the operator's file.
+    policy = admin("GET", "acl/policy/name/metrics")[1]
+    admin("PUT", f"acl/policy/{policy['ID']}", {"Name": "metrics", "Rules": 'agent_prefix "" { policy = "read" }'})
+    management = admin("PUT", "acl/token", {"Policies": [{"Name": "global-management"}]})[1]["SecretID"]
+    (tmp_path / "operator/management.token").write_text(management)
+    for secret in (
+        record["tokens"]["dns"],
+        read_setting(tmp_path / web / "secrets.hcl", "agent"),
+        record["tokens"]["management"],
+    ):
+        accessor = call(server, "GET", "acl/token/self", token=secret)[1]["AccessorID"]
+        assert call(server, "DELETE", f"acl/token/{accessor}", token=management)[0] == 200
+    result = init(tmp_path, "-overwrite", first, spare)
+    assert result["NotCompared"] == []
+    expected = ("token management", "token dns", "Prometheus gets 403", "Agent of node", "gossip key", f"{spare} is not a server")
+    for text, difference in zip(expected, result["ClusterDifferences"], strict=True):
+        assert text in difference
+    assert json.loads((tmp_path / "cluster.json").read_text())["gossip_key"] == key
+    assert read_setting(tmp_path / first / "secrets.hcl", "encrypt") == key
+    assert read_setting(tmp_path / first / "secrets.hcl", "initial_management") == management
+
+    for file in tmp_path.glob("consul-agent-ca*.pem"):
+        file.unlink()
+    assert run("tls", "ca", "create", folder=tmp_path).code == 0
+    assert "is not from the authority" in init(tmp_path, first, spare)["ClusterDifferences"][0]
+
+
 def test_one_command_adds_a_datacenter_with_replication(tmp_path: Path, start: Start) -> None:
     first, second, web = (fresh_address() for _ in range(3))
     init(tmp_path, first)

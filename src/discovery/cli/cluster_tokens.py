@@ -13,7 +13,7 @@ from discovery.cli.client import Client, RequestError, StatusError
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.commands.acl_setup import create_token
 from discovery.cli.endpoint import Endpoint, TlsFiles
-from discovery.cli.recommended import HTTPS_PORT, format_https_address
+from discovery.cli.recommended import format_https_address
 
 _TIMEOUT_SECONDS: Final = 10.0
 
@@ -38,19 +38,26 @@ def read_token(folder: str, datacenter: str) -> HostToken | None:
     return HostToken(secret, datacenter, node) if secret else None
 
 
+def create_operator_client(operator: str, servers: Sequence[str], token: str) -> Client:
+    """Return a client for the first of `servers` that responds. `operator` is the folder with the certificate."""
+    files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
+    addresses = [format_https_address(host) for host in servers]
+    endpoint = Endpoint(tls=files, token=token).move_to(addresses[0])._replace(servers=addresses)
+    return Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS)
+
+
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:
     """Create the tokens that do not exist at the first of `servers` that responds, and return them.
 
     `operator` is the folder with the certificate. Raises `StatusError` if a server refuses, and `RequestError` if none responds.
     """
-    files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
     failure = RequestError("the primary datacenter has no folder of a server")
     created = []
     for host in servers:
-        endpoint = Endpoint(host, HTTPS_PORT, authority=format_https_address(host), tls=files, token=management)
+        client = create_operator_client(operator, [host], management)
         try:
             for token in tokens:
-                if _create(Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS), token):
+                if _create(client, token):
                     created.append(token)
             return created
         except RequestError as error:

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import re
 import shutil
 import stat
 import subprocess
@@ -149,7 +150,28 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
 
     assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
     changed = {name for name, data in read_all().items() if data != after[name]}
-    assert changed == {*(f"{host}/server.hcl" for host in SERVERS), "client/client.hcl", "prometheus/prometheus.yml"}
+    shared = {"client/client.hcl", "prometheus/prometheus.yml", "operator/env.sh"}
+    assert changed == {*(f"{host}/server.hcl" for host in SERVERS), *shared}
+
+
+def test_overwrite_derives_all_shared_secrets_from_one_file(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(["-client=web1", *SERVERS]) == 0
+    assert "compared" not in capsys.readouterr().out
+    assert INIT(["-dc=dc2", "b"]) == 0
+    before, record = read_all(), json.loads(Path("cluster.json").read_text())
+    secrets = {old.encode(): old[::-1].encode() for old in (record["gossip_key"], *record["tokens"].values())}
+    expected = {
+        name: re.sub(b"|".join(map(re.escape, secrets)), lambda old: secrets[old[0]], data) for name, data in before.items()
+    }
+    Path("cluster.json").write_bytes(expected["cluster.json"])
+    capsys.readouterr()
+    assert INIT(["-overwrite", *SERVERS]) == 0
+    output = capsys.readouterr().out
+    for text in ("NOT compared", "serf/*.keyring", "init -overwrite -dc=dc2 -domain=consul b\n", "web1, /etc/discovery"):
+        assert text in output
+    assert INIT(["-overwrite", "-dc=dc2", "b"]) == 0
+    # The servers of the first datacenter have also learned the address of the second.
+    assert {name for name, data in read_all().items() if data != expected[name]} == {f"{host}/server.hcl" for host in SERVERS}
 
 
 def test_named_client_has_its_own_node_name_and_token(capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,6 +3,9 @@
 The command writes one folder for each host, one for the operator and one for Prometheus. If it runs again in the same directory,
 it creates what is missing, with the same authority and secrets. It prepares all files before it writes the first one.
 
+`cluster.json` is the source of all shared secrets, and the other files are derived from it. A later run first compares it with
+the running cluster, so that new files get the secrets that are valid now.
+
 Each run is for one datacenter. The first run creates the primary one, and a run with a new `-dc` adds a secondary one.
 """
 
@@ -10,7 +13,7 @@ import ipaddress
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +28,7 @@ from discovery.cli.certificates import (
     replace_file,
 )
 from discovery.cli.client import RequestError, StatusError, error_context
+from discovery.cli.cluster_comparison import Comparison
 from discovery.cli.cluster_files import (
     GOSSIP_KEY_FILE,
     RECORD_FILE,
@@ -39,7 +43,8 @@ from discovery.cli.cluster_files import (
     read_setting,
     write_new_files,
 )
-from discovery.cli.cluster_tokens import HostToken, create_missing, read_token
+from discovery.cli.cluster_tokens import HostToken, create_missing, create_operator_client, read_token
+from discovery.cli.endpoint import SERVERS_VARIABLE
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
@@ -68,6 +73,8 @@ _ENVIRONMENT: Final = """\
 # Settings of the command line for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
 discovery_files=$(CDPATH= cd "$(dirname "${{BASH_SOURCE[0]:-$0}}")" && pwd)
 export CONSUL_HTTP_ADDR="https://{address}"
+# If that server is down, the commands of discovery use the next one. Other programs read only CONSUL_HTTP_ADDR.
+export {variable}="{urls}"
 export CONSUL_CACERT="$discovery_files/tls/ca.pem"
 export CONSUL_CLIENT_CERT="$discovery_files/tls/agent.pem"
 export CONSUL_CLIENT_KEY="$discovery_files/tls/agent-key.pem"
@@ -101,6 +108,11 @@ _NEXT_STEPS: Final = """\
 ==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
+_REPLACED_SECRETS: Final = """\
+==> Where secrets.hcl has changed, reload the agent after you have copied it.
+    An agent that has missed a rotation of the gossip key keeps its stored keys, and cannot join. Stop it, delete
+    serf/*.keyring in its data directory, and start it.
+"""
 _BACKUP_ACCESS: Final = """
     Create this folder for the user of the agent. With systemd, also enter these lines in "systemctl edit discovery":
 
@@ -145,7 +157,9 @@ def _init(args: Arguments) -> None:
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
     _check_directory(cluster, list(clients))
-    record, authority, files = _open_cluster(cluster, former)
+    comparison = _compare(cluster, former, datacenters) if former else Comparison("", {})
+    current = former and msgspec.structs.replace(former, gossip_key=comparison.gossip_key, tokens=comparison.tokens)
+    record, authority, files = _open_cluster(cluster, current)
     settings: Files = {}
     shared, operator, prometheus = (name + cluster.suffix for name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS))
     known_secrets = (read_setting(Path(host, "secrets.hcl"), "replication") for host in cluster.servers)
@@ -154,20 +168,22 @@ def _init(args: Arguments) -> None:
     for host, role in roles.items():
         address = host if is_ip(host) else ""
         name = "" if address or host == shared else host
-        own_tokens, node = {"agent_recovery": runtime.create_uuid()}, clients.get(host, "")
-        if node:
-            own_tokens["agent"] = runtime.create_uuid()
-        elif role == "server" and cluster.primary:
+        secrets, node = Path(host, "secrets.hcl"), clients.get(host, "")
+        own_keys = ("agent_recovery", "agent") if node else ("agent_recovery",)
+        own_tokens = {key: read_setting(secrets, key) or runtime.create_uuid() for key in own_keys}
+        if role == "server" and (cluster.primary or read_setting(secrets, "replication")):
             own_tokens["replication"] = replication
         files |= create_tls_files(cluster, authority, host, role, args.number("days"))
-        files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
+        settings[secrets] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
         settings |= {Path(host, "resolver", file): text.encode() for file, text in format_resolver_files(cluster).items()}
     for folder in (operator, prometheus):
         files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == operator)
-    files[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
-    files[Path(prometheus, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
-    environment = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0]), operator=operator)
+    settings[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
+    settings[Path(prometheus, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
+    addresses = [format_https_address(host) for host in cluster.servers]
+    urls = " ".join(f"https://{address}" for address in addresses)
+    environment = _ENVIRONMENT.format(address=addresses[0], variable=SERVERS_VARIABLE, urls=urls, operator=operator)
     settings[Path(operator, "env.sh")] = environment.encode()
     settings[Path(prometheus, "prometheus.yml")] = format_prometheus(cluster).encode()
     settings |= {Path(prometheus, name): data for name, data in read_monitoring_files().items()}
@@ -178,23 +194,111 @@ def _init(args: Arguments) -> None:
     # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
     earlier = _list_tokens(record)
     write_new_files(new)
-    for path in replaced:
-        replace_file(path, settings[path])
     if (args.flag("overwrite") or cluster.datacenter not in datacenters.values()) and former not in (None, record):
         replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
+    elif current != former:
+        kept.insert(0, Path(RECORD_FILE))
+    for path in replaced:
+        replace_file(path, settings[path])
+    comparison.differences += _find_stale_datacenters(record, cluster.datacenter)
     changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
     tokens = [token for token in _list_tokens(record) if token not in earlier]
     is_done, report = _create_new_tokens(tokens, former and record)
     result = {"Created": list(map(str, new)), "Replaced": list(map(str, replaced)), "Different": list(map(str, kept))}
     result |= {"CreatedTokens": [], "MissingTokens": []}
     result["CreatedTokens" if is_done else "MissingTokens"] = [token.description for token in tokens]
-    print_result(args, _describe(cluster, changed, kept, report), result)
+    result |= {"ClusterDifferences": comparison.differences, "NotCompared": comparison.not_compared}
+    if any(path.name == "secrets.hcl" for path in replaced):
+        report.append(_REPLACED_SECRETS)
+    if former:
+        report += _describe_comparison(comparison)
+    print_result(args, _describe(cluster, changed, kept, report, has_new_files=bool(new)), result)
     if args.flag("promote"):
         print(
             f"Note: {cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
             " repeat the revocations and denials that may not have reached it.",
             file=sys.stderr,
         )
+
+
+# --- Comparison -----------------------------------------------------------------------------------------------------
+
+
+def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) -> Comparison:
+    """Compare the directory with the datacenter of this run, or with the primary one if this run adds a datacenter."""
+    comparison = Comparison(record.gossip_key, record.tokens)
+    is_known = cluster.datacenter in datacenters.values()
+    datacenter = cluster.datacenter if is_known else record.get_primary()
+    servers = [host for host in list_hosts("server") if datacenters[host] == datacenter] or list(cluster.servers)
+    operator = _OPERATOR + record.get_suffix(datacenter)
+    client = create_operator_client(operator, servers, "")
+    try:
+        comparison.compare_authority(client, f"{record.domain}-agent-ca.pem")
+    except (RequestError, CommandError) as error:
+        comparison.not_compared.append(f"No server of {datacenter} can be used: {error}")
+        return comparison
+    own_tokens = [token for token in _list_tokens(record) if token.datacenter == datacenter]
+    steps: dict[str, Callable[[], None]] = {
+        "Shared tokens": lambda: comparison.compare_tokens(client, _read_copies(record, datacenters)),
+        "Tokens of single hosts": lambda: comparison.compare_host_tokens(client, own_tokens),
+        "Gossip key": lambda: comparison.compare_gossip_key(client),
+        "Servers": lambda: comparison.compare_servers(client, cluster.servers if is_known else servers),
+    }
+    for subject, step in steps.items():
+        try:
+            step()
+        except RequestError as error:
+            comparison.not_compared.append(f"{subject}: {error}")
+    return comparison
+
+
+def _read_copies(record: _Record, datacenters: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the values of each shared token in the derived files, where the operator may have entered a newer one."""
+    secrets = [Path(host, "secrets.hcl") for host in list_hosts("server")]
+    copies = {
+        name: [read_setting(path, name.replace("management", "initial_management")) for path in secrets] for name in _TOKENS
+    }
+    for suffix in sorted({record.get_suffix(datacenter) for datacenter in datacenters.values()}):
+        files = {
+            "management": Path(_OPERATOR + suffix, "management.token"),
+            "metrics": Path(_PROMETHEUS + suffix, "discovery.token"),
+        }
+        for name, path in files.items():
+            if path.is_file():
+                copies[name].insert(0, read_file(str(path), "Error reading the token").decode(errors="replace").strip())
+    return copies
+
+
+def _find_stale_datacenters(record: _Record, own: str) -> list[str]:
+    """Describe the other datacenters whose servers have other shared secrets than `record`. A run writes only its own."""
+    expected = {"encrypt": record.gossip_key, "initial_management": record.tokens["management"]}
+    expected |= {name: record.tokens[name] for name in INITIAL_POLICIES}
+    datacenters, servers = _find_datacenters(record), list_hosts("server")
+    stale = {
+        datacenters[host]
+        for host in servers
+        if any(read_setting(Path(host, "secrets.hcl"), key) != value for key, value in expected.items())
+    }
+    return [
+        f"The folders of {name} have other secrets. Run:\n{program_name()} init -overwrite -dc={name} -domain={record.domain} "
+        + " ".join(host for host in servers if datacenters[host] == name)
+        for name in sorted(stale - {own})
+    ]
+
+
+def _describe_comparison(comparison: Comparison) -> list[str]:
+    sections = {
+        "==> This directory differs from the cluster:": comparison.differences,
+        "==> NOT compared with the cluster, so the gossip key or tokens here may be outdated:": comparison.not_compared,
+    }
+    lines = []
+    for title, texts in sections.items():
+        if texts:
+            lines += [title, "", *(f"      {text}".replace("\n", "\n        ") for text in texts), ""]
+    return lines or [
+        f"==> The running cluster has the gossip key and the tokens of {RECORD_FILE}, this authority and these servers.",
+        "",
+    ]
 
 
 # --- Tokens ---------------------------------------------------------------------------------------------------------
@@ -405,7 +509,9 @@ def _read_record() -> _Record:
     return record
 
 
-def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], tokens: Sequence[str]) -> str:
+def _describe(
+    cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], report: Sequence[str], *, has_new_files: bool
+) -> str:
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
@@ -419,6 +525,9 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
         lines += [f"      {path}" for path in kept] + [""]
     is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
+    # The steps would hide the report. But they have the line for the unit, which a changed -backup-dir may need.
+    if is_writable and not has_new_files:
+        return "\n".join([*lines, *report]).rstrip()
     steps = _NEXT_STEPS.format(
         program=program_name(),
         operator=_OPERATOR + cluster.suffix,
@@ -432,7 +541,7 @@ def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], to
         browser_file=BROWSER_FILE,
         password=BROWSER_PASSWORD,
     )
-    return "\n".join([*lines, *tokens, steps])
+    return "\n".join([*lines, *report, steps])
 
 
 INIT: Final = Action(
@@ -448,12 +557,13 @@ INIT: Final = Action(
         Flag("config-dir", help="Folder on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
         Flag("backup-dir", help="Folder on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
         Flag("history-prefix", FlagType.LIST, 'Prefix of keys whose values are recorded, for "kv rollback". May be repeated.'),
-        Flag("overwrite", FlagType.BOOL, "Whether to replace settings that differ. Keys, certificates and tokens always remain."),
+        Flag("overwrite", FlagType.BOOL, "Whether to replace settings and secrets that differ. Certificates always remain."),
         Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
         Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
-    "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter.",
+    "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter. "
+    "Each later run compares the directory with the running cluster, adopts its gossip key, and names other differences.",
     examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )
