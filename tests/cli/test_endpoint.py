@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .programs import FakeAgent, Result, run
+from .programs import TIMEOUT_SECONDS, FakeAgent, Result, run, start
 
 KEYS_REQUEST = "GET /v1/kv/?keys=&separator=%2F"
 KEYS_RESULT = Result(0, "a\n", "")
@@ -18,6 +18,18 @@ KEYS_RESULT = Result(0, "a\n", "")
 
 def run_query(address: str, **variables: str) -> Result:
     return run("kv", "get", "-keys", address=address, variables=variables)
+
+
+def test_write_that_may_have_arrived_is_not_sent_to_the_next_server() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        urls = [f"http://127.0.0.1:{server.getsockname()[1]}" for server in (first, second)]
+        process = start("kv", "put", "a", "b", address=urls[0], variables={"DISCOVERY_SERVERS": " ".join(urls)})
+        with first.accept()[0] as connection:
+            assert connection.recv(1) == b"P"
+        assert f"The other servers are {urls[1]}" in process.communicate(timeout=TIMEOUT_SECONDS)[1]
+        second.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            second.accept()
 
 
 @contextlib.contextmanager

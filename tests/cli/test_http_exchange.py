@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from discovery.cli.client import ProtocolError, ResponseReader, send_request
+from discovery.cli.client import ProtocolError, ResponseReader, StatusError, send_request
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKS = OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n"
@@ -39,6 +39,13 @@ def test_complete_response_is_read(data: bytes) -> None:
 def test_incomplete_response_fails(data: bytes) -> None:
     with pytest.raises(ProtocolError, match="EOF"):
         read(data)
+
+
+@pytest.mark.parametrize(("status", "prefix"), [(403, ""), (500, "rpc error making call: ")])
+@pytest.mark.parametrize("hops", [1, 2, 3])
+def test_error_does_not_repeat_the_prefix_of_forwarding(status: int, prefix: str, hops: int) -> None:
+    error = StatusError(status, b"rpc error making call: " * hops + b"reason")
+    assert str(error) == f"Unexpected response code: {status} ({prefix}reason)"
 
 
 def test_other_protocol_is_quoted() -> None:

@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import socket
+import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -104,6 +106,29 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
         file.unlink()
     assert run("tls", "ca", "create", folder=tmp_path).code == 0
     assert "is not from the authority" in init(tmp_path, first, spare)["ClusterDifferences"][0]
+
+
+@pytest.mark.long
+def test_commands_of_the_operator_work_without_the_first_servers(tmp_path: Path, start: Start) -> None:
+    silent, stopped, running = (fresh_address() for _ in range(3))
+    init(tmp_path, silent, stopped, running)
+    (tmp_path / running / "z.hcl").write_text("bootstrap_expect = 1")
+    start("s3", running)
+    lines = subprocess.check_output(["bash", "-c", ". operator/env.sh; env"], cwd=tmp_path, text=True).splitlines()
+    variables = dict(line.split("=", 1) for line in lines if line.startswith(("CONSUL_", "DISCOVERY_SERVERS=")))
+    assert variables["CONSUL_HTTP_ADDR"] == f"https://{silent}:8501"
+    command = partial(run, variables=variables)
+    until(lambda: command("kv", "put", "color", "blue").code == 0, "a write")
+    with socket.create_server((silent, 8501)):
+        result = command("kv", "get", "color")
+    assert result.out == "blue\n"
+    assert result.err == f"Warning: no connection to {silent}:8501, {stopped}:8501, using {running}:8501\n"
+
+    result = command("leave")
+    assert result.code == 1
+    assert f"https://{running}:8501. This request changes only one agent" in result.err
+    assert command("members", f"-http-addr=https://{silent}:8501").code == 1
+    assert run("members", variables=variables | {"CONSUL_HTTP_ADDR": f"https://{stopped}:8501"}).code == 1
 
 
 def test_one_command_adds_a_datacenter_with_replication(tmp_path: Path, start: Start) -> None:

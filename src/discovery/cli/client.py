@@ -230,8 +230,8 @@ class Client(NamedTuple):
             except OSError as error:
                 errors.append(error)
                 continue
-            if errors:
-                servers.sort(key=authority.__ne__)
+            if errors and servers[0] != authority:
+                servers[:] = [authority, *(other for other in order if other != authority)]
                 print(f"Warning: no connection to {', '.join(order[: len(errors)])}, using {authority}", file=sys.stderr)
             return endpoint, connection
         raise errors[0]
