@@ -32,7 +32,7 @@ PYTHONPATH=$(dirname "$(readlink -f "$0")")/modules exec {shlex.quote(sys.execut
 
 HELPERS = """
 https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
-get() { https --fail --retry 30 --retry-delay 1 -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "https://${2:-10.77.0.1}:8501/v1/$1"; }
+get() { https --fail --retry 30 --retry-delay 1 -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "https://${2:-10.77.0.2}:8501/v1/$1"; }
 expect_voters() { test "$(get operator/raft/configuration | jq -r '.Servers[] | select(.Voter).Node' | sort | xargs)" = "$*"; }
 expect_release() { for host in $servers; do test "$(get agent/version "$host" | jq -r .HumanVersion)" = "$1"; done; }
 expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
@@ -75,8 +75,13 @@ RESULTS = {
         expect_scraped_since "$changed_at"
     """,
     "Lose a server": "expect_color green",
-    "Replace a server": "expect_voters host1 host2 host4; kill -HUP $prometheus_pid",
-    "Upgrade": f"expect_release {NEXT_VERSION}; expect_voters host1 host2 host4; expect_color green",
+    "Replace a server": "expect_voters host2 host3 host4; kill -HUP $prometheus_pid",
+    "Upgrade": f"""
+        expect_release {NEXT_VERSION}
+        ssh root@10.77.0.5 discovery version | grep -F {NEXT_VERSION}
+        expect_voters host2 host3 host4
+        expect_color green
+    """,
     "Restore a backup": """
         expect_color blue
         get catalog/service/web | jq -e 'length == 1'
@@ -85,13 +90,13 @@ RESULTS = {
     """,
     "Restore after a total loss": """
         expect_color blue
-        expect_voters host1 host2 host4
+        expect_voters host2 host3 host4
         expect_shop_at_client
         expect_scraped_since "$restoring_at"
         node_id=$(get agent/self | jq .Config.NodeID)
         until get 'health/service/web?passing' | jq -e "map(.Node.ID) == [$node_id]"; do sleep 1; done
     """,
-    "Lose the majority": "expect_voters host1; expect_color blue",
+    "Lose the majority": "expect_voters host2; expect_color blue",
 }
 """Commands that check the result of a section, by its heading. They change nothing."""
 
