@@ -112,18 +112,34 @@ def test_flag_values_may_start_with_a_dash() -> None:
         (("-n",), "flag needs an argument: -n"),
         (("-=1",), "bad flag syntax: -=1"),
         (("---n",), "bad flag syntax: ---n"),
-        (("-stale=maybe",), 'invalid boolean value "maybe" for -stale: parse error'),
-        (("-n=many",), 'invalid value "many" for flag -n: parse error'),
-        (("-n=1.5",), 'invalid value "1.5" for flag -n: parse error'),
-        (("-n=9223372036854775808",), 'invalid value "9223372036854775808" for flag -n: value out of range'),
-        (("-flags=-1",), 'invalid value "-1" for flag -flags: parse error'),
-        (("-flags=18446744073709551616",), 'invalid value "18446744073709551616" for flag -flags: value out of range'),
-        (("-wait=soon",), 'invalid value "soon" for flag -wait: parse error'),
-        (("-meta=k",), 'invalid value "k" for flag -meta: Missing "=" value in argument: k'),
     ],
 )
 def test_invalid_flags_are_refused(capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...], message: str) -> None:
     assert read_error(capsys, *arguments) == message
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("stale", "maybe", "true or false"),
+        ("n", "many", "a whole number"),
+        ("n", "1.5", "a whole number"),
+        ("n", "9223372036854775808", "a whole number from -9223372036854775808 to 9223372036854775807"),
+        ("flags", "-1", "a whole number from 0 to 18446744073709551615"),
+        ("flags", "18446744073709551616", "a whole number from 0 to 18446744073709551615"),
+        ("wait", "soon", "a duration such as 30s, 15m, 12h or 90d"),
+        ("meta", "k", "key=value"),
+    ],
+)
+def test_invalid_value_is_explained_in_one_line(capsys: pytest.CaptureFixture[str], name: str, value: str, expected: str) -> None:
+    with pytest.raises(SystemExit) as caught:
+        parse(f"-{name}={value}")
+    assert caught.value.code == 1
+    assert capsys.readouterr().err == f'invalid value "{value}" for flag -{name}: expected {expected}\n'
+
+
+def test_duration_may_have_days() -> None:
+    assert parse("-wait=1d12h").duration("wait").seconds == 36 * 3600
 
 
 def test_flag_errors_include_the_list_of_flags(capsys: pytest.CaptureFixture[str]) -> None:

@@ -161,7 +161,14 @@ class Arguments(NamedTuple):
 
 
 class _FlagError(ValueError):
-    """Invalid flag. The text is Go's."""
+    """Invalid flag. The text begins like Go's."""
+
+
+class _InvalidValue(_FlagError):
+    """Value that a known flag cannot have. The list of flags would not help."""
+
+    def __init__(self, flag: Flag, text: str, expected: str) -> None:
+        super().__init__(f'invalid value "{text}" for flag -{flag.name}: expected {expected}')
 
 
 def parse(
@@ -180,10 +187,13 @@ def parse(
     try:
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
     except _FlagError as error:
-        if not _has_help_flag(arguments):
-            exit_with_usage(str(error), flags, error_code)
-        print(format_help(help_text, flags))
-        raise SystemExit(0) from None
+        if _has_help_flag(arguments):
+            print(format_help(help_text, flags))
+            raise SystemExit(0) from None
+        if isinstance(error, _InvalidValue):
+            print(error, file=sys.stderr)
+            raise SystemExit(error_code) from None
+        exit_with_usage(str(error), flags, error_code)
 
 
 def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
@@ -349,38 +359,32 @@ def _parse_value(flag: Flag, text: str, previous: object) -> object:
             return text
 
 
-def _invalid_value(flag: Flag, text: str, reason: str) -> _FlagError:
-    return _FlagError(f'invalid value "{text}" for flag -{flag.name}: {reason}')
-
-
 def _parse_bool(flag: Flag, text: str) -> bool:
     try:
         return parse_bool(text)
     except ValueError:
-        raise _FlagError(f'invalid boolean value "{text}" for -{flag.name}: parse error') from None
+        raise _InvalidValue(flag, text, "true or false") from None
 
 
 def _parse_int(flag: Flag, text: str) -> int:
     try:
         number = int(text, 0)
     except ValueError:
-        raise _invalid_value(flag, text, "parse error") from None
-    if flag.type is FlagType.UINT and number < 0:
-        raise _invalid_value(flag, text, "parse error")
-    if number not in _RANGES[flag.type]:
-        raise _invalid_value(flag, text, "value out of range")
+        raise _InvalidValue(flag, text, "a whole number") from None
+    if number not in (allowed := _RANGES[flag.type]):
+        raise _InvalidValue(flag, text, f"a whole number from {allowed[0]} to {allowed[-1]}")
     return number
 
 
 def _parse_duration(flag: Flag, text: str) -> Duration:
     try:
-        return Duration.parse(text)
+        return Duration.parse(text, with_days=True)
     except InvalidDuration:
-        raise _invalid_value(flag, text, "parse error") from None
+        raise _InvalidValue(flag, text, "a duration such as 30s, 15m, 12h or 90d") from None
 
 
 def _parse_pair(flag: Flag, text: str) -> dict[str, str]:
     key, equals, value = text.partition("=")
     if not equals:
-        raise _invalid_value(flag, text, f'Missing "=" value in argument: {text}')
+        raise _InvalidValue(flag, text, "key=value")
     return {key: value}

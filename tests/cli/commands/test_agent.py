@@ -7,7 +7,7 @@ import pytest
 
 from discovery.__main__ import load_schema
 from discovery.cli.commands import agent
-from discovery.cli.flags import FlagType
+from discovery.cli.flags import FlagType, read_flags
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.schema import known_keys
 from discovery.model.feature import Schema
@@ -70,7 +70,9 @@ def test_agent_flags_have_the_types_of_their_keys() -> None:
     assert kinds["server"] is kinds["syslog"] is kinds["rejoin"] is kinds["non-voting-server"] is FlagType.BOOL
     assert kinds["http-port"] is kinds["bootstrap-expect"] is kinds["retry-max"] is FlagType.INT
     assert kinds["join"] is kinds["recursor"] is kinds["node-meta"] is kinds["hcl"] is FlagType.LIST
-    assert kinds["client"] is kinds["retry-interval"] is kinds["node"] is FlagType.TEXT
+    assert kinds["client"] is kinds["node"] is FlagType.TEXT
+    assert kinds["retry-interval"] is FlagType.DURATION
+    assert agent.create_sources(read_flags(agent.FLAGS, ["-retry-interval=1d"])).flags == {"retry_interval": ("24h0m0s",)}
 
 
 def test_dev_flag_enables_dev_mode(started: StartRecorder) -> None:
@@ -126,10 +128,6 @@ def test_config_files_and_directories_are_read_in_order(started: StartRecorder, 
         (("-config-format=yaml",), "==> config: -config-format must be either 'hcl' or 'json'\n"),
         (("-dev", "-client=here"), "==> client_addr: invalid ip address: here (command line)\n"),
         (("-dev", "-http-port=70000"), "==> ports.http: invalid port: 70000 (command line)\n"),
-        (
-            ("-dev", "-retry-interval=5"),
-            '==> retry_interval: invalid duration: "5": time: missing unit in duration "5" (command line)\n',
-        ),
         (("-dev", "-hcl=="), "==> failed to parse flags-0.hcl: unexpected '=' (flags-0.hcl:1:1)\n"),
         (
             ("-dev", "-hcl=server = true", "-hcl", "foo = 1"),
@@ -150,15 +148,17 @@ def test_agent_refuses_invalid_configuration(
     [
         (("-bogus",), "flag provided but not defined: -bogus"),
         (("-join",), "flag needs an argument: -join"),
-        (("-bootstrap=x",), 'invalid boolean value "x" for -bootstrap: parse error'),
-        (("-http-port=abc",), 'invalid value "abc" for flag -http-port: parse error'),
+        (("-bootstrap=x",), 'invalid value "x" for flag -bootstrap: expected true or false'),
+        (("-retry-interval=5",), 'invalid value "5" for flag -retry-interval: expected a duration such as 30s, 15m, 12h or 90d'),
+        (("-http-port=abc",), 'invalid value "abc" for flag -http-port: expected a whole number'),
     ],
 )
 def test_agent_refuses_invalid_flags(capsys: pytest.CaptureFixture[str], arguments: Sequence[str], message: str) -> None:
     with pytest.raises(SystemExit) as caught:
         agent.AGENT(arguments)
     out, err = capsys.readouterr()
-    assert (caught.value.code, out, err.splitlines()[:2]) == (1, "", [message, "Usage:"])
+    assert (caught.value.code, out, err.splitlines()[0]) == (1, "", message)
+    assert ("\nUsage:\n" in err) != message.startswith("invalid value")
 
 
 def test_agent_help_lists_all_flags(capsys: pytest.CaptureFixture[str]) -> None:

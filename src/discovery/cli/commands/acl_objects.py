@@ -429,7 +429,7 @@ _TOKEN: Final = Resource(
         Flag("local", FlagType.BOOL, "Whether the token is valid only in this datacenter."),
         Flag("expires-ttl", FlagType.DURATION, "Time until the token expires."),
     ),
-    list_flags=(Flag("unused", FlagType.DURATION, "Lists only tokens that no request has used for this time, such as 720h."),),
+    list_flags=(Flag("unused", FlagType.DURATION, "Lists only tokens that no request has used for this time, such as 30d."),),
     fields={
         "AccessorID": ("accessor", read_flag),
         "SecretID": ("secret", read_flag),

@@ -11,6 +11,7 @@ from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.daemon.run import run_agent
+from discovery.model.duration import Duration
 from discovery.model.feature import Schema
 from discovery.model.value_types import LISTS, MAPS, ValueType
 
@@ -143,10 +144,11 @@ def _create_flag(config_flag: _ConfigFlag) -> Flag:
 
 
 def _get_flag_type(value_type: ValueType) -> FlagType:
-    """Return the type of the flag for a key. Durations and addresses are text, so that the configuration reports their errors."""
+    """Return the type of the flag for a key. Addresses are text, so that the configuration reports their errors."""
     if value_type in LISTS or value_type in MAPS:
         return FlagType.LIST
-    return {ValueType.BOOL: FlagType.BOOL, ValueType.INT: FlagType.INT}.get(value_type, FlagType.TEXT)
+    types = {ValueType.BOOL: FlagType.BOOL, ValueType.INT: FlagType.INT, ValueType.DURATION: FlagType.DURATION}
+    return types.get(value_type, FlagType.TEXT)
 
 
 # Entry points of containers put their defaults before the flags of the user.
@@ -177,7 +179,9 @@ def create_sources(parsed: Arguments) -> Sources:
     flags: dict[str, tuple[str, ...]] = {}
     for name, text in parsed.raw_flags:
         if key := _KEYS_BY_FLAG.get(name):
-            flags[key] = (*flags.get(key, ()), text)
+            # Most keys of the configuration refuse days.
+            value = parsed.values[name]
+            flags[key] = (*flags.get(key, ()), str(value) if isinstance(value, Duration) and "d" in text else text)
     return Sources(
         dev=parsed.flag(_DEV),
         paths=tuple(_list_paths(parsed)),

@@ -103,10 +103,10 @@ def _read_variables(environment: Mapping[str, str], flags: frozenset[str], *, is
 
 
 def _list_values(parsed: Arguments, location: str) -> Iterator[EtcdValue]:
-    """Yield the last value of each flag. Booleans and numbers have the form that they have in the file."""
+    """Yield the last value of each flag. Booleans, numbers and durations have the form that they have in the file."""
     for name, text in dict(parsed.raw_flags).items():
         value = parsed.values[name]
-        yield EtcdValue(name, str(value).lower() if type(value) in (bool, int) else text, location)
+        yield EtcdValue(name, str(value).lower() if isinstance(value, int) else text, location)
 
 
 def _format_version() -> str:
