@@ -50,6 +50,13 @@ def test_find_zombies_reports_the_reason() -> None:
     assert found[1].why == "same address and port as old-1 on n3"
 
 
+def test_healthy_services_of_one_node_may_share_a_port() -> None:
+    api = entry("api", "api-1", "n1", "", 80, ALIVE, ("c", "passing"))
+    assert find_zombies([api, entry("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "passing"))]) == []
+    assert len(find_zombies([api, entry("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "critical"))])) == 2
+    assert len(find_zombies([api, entry("api", "api-2", "n1", "", 80, ALIVE, ("d", "passing"))])) == 2
+
+
 def test_first_seen_time_resets_after_recovery() -> None:
     check = CriticalCheck("n5", "ill-1", "c")
     entries = [entry("ill", "ill-1", "n5", "", 91, FAILED, ("c", "critical"), ("w", "warning"))]

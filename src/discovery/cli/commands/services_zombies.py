@@ -1,4 +1,4 @@
-"""`services zombies`: lists instances that are registered but cannot serve requests.
+"""`services zombies`: lists instances whose registration may be left over.
 
 These are instances on failed nodes, duplicates, and instances that have been critical for long.
 """
@@ -29,7 +29,7 @@ HealthEntry = Mapping[str, Any]
 
 
 class Zombie(NamedTuple):
-    """Instance that cannot serve requests. `why` is for people, `reason` for programs: `dead-node`, `duplicate` or `critical`."""
+    """Instance that may be left over. `why` is for people, `reason` for programs: `dead-node`, `duplicate` or `critical`."""
 
     service: str
     id: str
@@ -101,15 +101,21 @@ def _find_on_failed_nodes(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
 
 
 def _find_duplicates(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
-    """Yield instances with the same address and port: one of them has replaced the other."""
+    """Yield instances with the same address and port: one of them may have replaced the other."""
     by_address: defaultdict[tuple[str, int], list[HealthEntry]] = defaultdict(list)
     for entry in entries:
         if entry["Service"].get("Port"):
             by_address[_get_address(entry), entry["Service"]["Port"]].append(entry)
     for group in by_address.values():
-        for entry in group if len(group) > 1 else ():
+        for entry in () if _is_one_program(group) else group:
             others = ", ".join(f"{other['Service']['ID']} on {other['Node']['Node']}" for other in group if other is not entry)
             yield _create_zombie(entry, "duplicate", f"same address and port as {others}")
+
+
+def _is_one_program(group: Sequence[HealthEntry]) -> bool:
+    """Return whether the instances of one address are a single one, or healthy services with different names on one node."""
+    nodes, names = {entry["Node"]["Node"] for entry in group}, {entry["Service"]["Service"] for entry in group}
+    return len(group) == 1 or (len(nodes) == 1 and len(names) == len(group) and not find_critical_checks(group))
 
 
 def _find_critical(entries: Iterable[HealthEntry], long_critical: Collection[CriticalCheck]) -> Iterable[Zombie]:
@@ -200,7 +206,7 @@ def _write_first_seen(path: Path, first_seen: Mapping[CriticalCheck, float]) -> 
 
 ZOMBIES: Final = Action(
     "services zombies [options]",
-    "Lists registered instances that cannot serve requests",
+    "Lists instances whose registration may be left over",
     _list_zombies,
     (
         *SERVER_FLAGS,
@@ -215,5 +221,5 @@ ZOMBIES: Final = Action(
         ),
     ),
     "These are instances on failed nodes, instances with the same address and port, and with -critical-for also instances that "
-    "have been critical for too long.",
+    "have been critical for too long. Healthy services of one node may share a port under different names.",
 )
