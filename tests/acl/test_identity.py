@@ -68,11 +68,17 @@ def test_refusal_by_a_denying_rule_suggests_no_other_rule() -> None:
 @pytest.mark.parametrize("access", [Access.READ, WRITE])
 def test_suggested_rule_grants_the_permission(resource: str, name: str, access: Access) -> None:
     text = refusal(identity('service "x" { policy = "deny" }'), resource, access, name)
-    rule = text.partition("grant it with: ")[2].removesuffix(")")
+    rule = text.partition("grant it with: ")[2].removesuffix(")").partition(", or ")[0]
     if (resource, access, name) == (INTENTION, WRITE, "*"):
         identity(rule).require(resource, access, name)
     else:
         identity(f'service "x" {{ policy = "deny" }} {rule}').require(resource, access, name)
+
+
+@pytest.mark.parametrize(("resource", "access"), [(SESSION, WRITE), (SESSION, Access.READ), (AGENT, Access.READ)])
+def test_refusal_for_a_machine_also_suggests_a_rule_for_the_next_one(resource: str, access: Access) -> None:
+    rule = refusal(identity(), resource, access, "app1").partition("for all nodes with: ")[2].removesuffix(")")
+    identity(rule).require(resource, access, "app2")
 
 
 def test_suggested_rule_for_a_tree_is_a_prefix() -> None:

@@ -129,7 +129,7 @@ UNREACHABLE_AGENT_ERRORS = [
     ("maint", "Error querying Consul agent: Get", "/v1/agent/self"),
     ("maint -enable", "Error enabling node maintenance: Put", "/v1/agent/maintenance?enable=true"),
     ("maint -disable -service=x", "Error disabling service maintenance: Put", "/v1/agent/service/maintenance/x?enable=false"),
-    ("lock a b", "Error querying Consul agent: Get", "/v1/agent/self"),
+    ("lock a b", "Lock setup failed: failed to create session: Put", "/v1/session/create"),
     ("watch -type=services", "Error querying Consul agent: Get", "/v1/agent/self"),
     ("rtt a", "Unable to look up agent info: Get", "/v1/agent/self"),
     ("rtt a b", "Error getting coordinates: Get", "/v1/coordinate/nodes"),

@@ -73,7 +73,7 @@ def test_command_is_refused(line: str, error: str, fake_agent: FakeAgent, capsys
         ("kv get -keys -recurse a", "GET /v1/kv/a?keys="),
         ("acl binding-rule list -method=a", "GET /v1/acl/binding-rules?authmethod=a"),
         ("config list -kind=mesh -filter=a", "GET /v1/config/mesh?filter=a"),
-        ("lock job df -h -n", "GET /v1/agent/self"),
+        ("lock job df -h -n", "PUT /v1/session/create"),
     ],
 )
 def test_command_sends_what_was_asked(line: str, first_request: str, fake_agent: FakeAgent) -> None:

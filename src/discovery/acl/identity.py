@@ -10,7 +10,7 @@ from discovery.model.errors import DiscoveryError
 
 from .authorizer import ALLOW_ALL, Authorizer
 from .decision_log import DecisionLog
-from .permissions import ACL, Access, Permission
+from .permissions import ACL, AGENT, SESSION, Access, Permission
 from .rules import granting_rule, quote
 
 ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
@@ -137,7 +137,12 @@ class Identity(msgspec.Struct, frozen=True):
         if hides_name:
             return PermissionDenied(f"Permission denied: {sentence} ({token}{_HIDDEN_NAME_ADVICE})")
         grant = granting_rule(missing)
-        advice = f"a rule for {grant.header} denies it" if self.authorizer.denies(grant) else f"grant it with: {grant}"
+        advice = f"grant it with: {grant}"
+        if self.authorizer.denies(grant):
+            advice = f"a rule for {grant.header} denies it"
+        elif missing.name and (missing.resource == SESSION or (missing.resource, missing.access) == (AGENT, Access.READ)):
+            # The name is that of the caller's machine, so the same program would be refused again on the next one.
+            advice += f", or for all nodes with: {granting_rule(Permission(missing.resource, missing.access, ''))}"
         return PermissionDenied(f"Permission denied: {sentence} ({token}{advice})")
 
 

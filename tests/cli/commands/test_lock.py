@@ -151,7 +151,7 @@ def test_interrupt_while_waiting_removes_the_session(agent: Agent, address: str,
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupt_during_session_creation_destroys_the_session(number: signal.Signals, fake_agent: FakeAgent) -> None:
     create, destroy = "PUT /v1/session/create", "PUT /v1/session/destroy/s1"
-    for line, response in (("GET /v1/agent/self", {}), (create, {"ID": "s1"}), (destroy, True)):
+    for line, response in ((create, {"ID": "s1"}), (destroy, True)):
         fake_agent.set_response(line, response)
     fake_agent.blocked_requests[create] = threading.Event()
     process = start("lock", "p", "true", address=fake_agent.address)
@@ -165,7 +165,6 @@ def test_interrupt_during_session_creation_destroys_the_session(number: signal.S
 
 def test_second_interrupt_exits_immediately(fake_agent: FakeAgent) -> None:
     create = "PUT /v1/session/create"
-    fake_agent.set_response("GET /v1/agent/self", {})
     fake_agent.blocked_requests[create] = threading.Event()
     process = start("lock", "p", "true", address=fake_agent.address)
     until(lambda: create in fake_agent.request_lines, "the request for the session")
@@ -258,7 +257,6 @@ def test_waiting_commands_outlast_their_agent_and_their_sessions(tmp_path: Path)
 
 @pytest.mark.parametrize(("status", "attempts"), [(500, 2), (403, 1)])
 def test_waiting_ends_with_the_timeout_or_a_refusal(fake_agent: FakeAgent, status: int, attempts: int) -> None:
-    fake_agent.set_response("GET /v1/agent/self", {})
     fake_agent.set_response("PUT /v1/session/create", {"ID": "s1"})
     fake_agent.set_response("PUT /v1/session/renew/s1", [])
     fake_agent.set_response("PUT /v1/session/destroy/s1", True)
@@ -272,7 +270,6 @@ def test_waiting_ends_with_the_timeout_or_a_refusal(fake_agent: FakeAgent, statu
 def test_lock_is_lost_after_the_configured_retries(fake_agent: FakeAgent) -> None:
     pair = {"Key": "p/.lock", "Flags": 0x2DDCCBC058A50C18, "Value": None, "Session": "s1", "ModifyIndex": 7, "LockIndex": 1}
     for line, response in (
-        ("GET /v1/agent/self", {}),
         ("PUT /v1/session/create", {"ID": "s1"}),
         ("GET /v1/kv/p/.lock?wait=15000ms", [pair]),
         ("PUT /v1/kv/p/.lock?flags=3304740253564472344&release=s1", True),

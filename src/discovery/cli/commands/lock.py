@@ -51,8 +51,6 @@ def _run_lock(args: Arguments) -> int:
     prefix, arguments = args.positional[0].removeprefix("/"), args.positional[1:]
     name = args.text("name") or f"Consul lock for '{' '.join(arguments)}' at '{prefix}'"
     client = create_client(args)._replace(timeout_seconds=REQUEST_TIMEOUT_SECONDS)
-    with error_context("Error querying Consul agent"):
-        client.get("/v1/agent/self")
     try:
         with subprocesses.raise_on_interrupt():
             lock, code = _run_with_lock(args, client, prefix, name)
