@@ -65,6 +65,24 @@ def write_past(agent: Agent) -> Past:
     return past
 
 
+def write_short_failures(agent: Agent) -> None:
+    """Write a history of half an hour, in which the two instances of `api` fail three times, but never together."""
+    register(agent, instance("api", 1), instance("api", 2))
+    _wait_for_recorder(agent)
+    start = time.time_ns() // 1000 - 30 * MINUTE
+    failures = [
+        row
+        for number, offset, seconds in ((1, 300, 4), (2, 320, 15), (1, 350, 15))
+        for row in _fail(_check("api", number), start + offset * SECOND, seconds * SECOND, TIMEOUT_OUTPUT)
+    ]
+    with _open_history(agent) as connection:
+        checks = [replace(row, time=start) for row in tables.select_present(connection, CHECKS)]
+        connection.execute(f"DELETE FROM {CHECKS}")
+        tables.insert(connection, CHECKS, [*checks, *failures])
+        connection.execute(f"UPDATE {CATALOG} SET time = ?", [start])
+        connection.execute("UPDATE totals SET complete_since = 0")
+
+
 def _wait_for_recorder(agent: Agent) -> None:
     """Wait until the history has all earlier writes. The recorder reads the catalog and the keys separately."""
     agent.put("infra/motd", b"Welcome")

@@ -2,17 +2,18 @@
 
 import re
 from datetime import UTC, datetime
+from pathlib import Path
 from urllib.parse import quote
 
 from playwright.sync_api import Route, expect
 
 from discovery.features.history.records import SECOND
-from tests.cluster.agents import Agent
+from tests.cluster.agents import Agent, run_agent
 
 from .browser import Tab
 from .example import TIMEOUT_OUTPUT, instance, register
 from .example_mesh import PROXY_OUTPUT, sidecar
-from .past import DAY, HOUR, MINUTE, Past
+from .past import DAY, HISTORY, HOUR, MINUTE, Past, write_short_failures
 
 _DAY = r"(\d+ \w+ )?"
 """Times before midnight have their day."""
@@ -118,6 +119,18 @@ def test_new_history_opens_on_hour_and_does_not_move_the_tabs(tab: Tab, mesh: Ag
     assert tabs.evaluate("element => element.offsetTop") == before
     tab.activate("Day")
     expect(tab.button("Day")).to_have_attribute("aria-pressed", "true")
+
+
+def test_separate_short_failures_are_no_outage(tab: Tab, tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-server", "-bootstrap", "-ui", HISTORY) as server:
+        write_short_failures(server)
+        tab.open(server, "dc1/services/api")
+        summary = tab.page.locator(".timeline-header")
+        expect(summary).to_contain_text(re.compile(r"Critical 3 times, the longest for 15 seconds .* on up to 1 of 2 instances"))
+        expect(tab.page.locator(".timeline-chart .critical")).to_have_attribute("d", re.compile(r"^(M[^M]+){3}$"))
+        for period in ("Day", "Week"):
+            tab.open(server, f"dc1/services/api?period={period.lower()}")
+            expect(summary).to_contain_text(re.compile(r"3 times.* 1 of 2 instances"))
 
 
 def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> None:

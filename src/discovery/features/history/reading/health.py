@@ -2,6 +2,7 @@
 
 A check that changes every second has far more rows than a client can use. So short periods of one instance with the same state
 are combined if they begin close together. A combined period covers all its parts, so no problem is left out.
+Long periods that begin together have no pause, so they count as one.
 """
 
 import sqlite3
@@ -53,7 +54,7 @@ WITH registrations AS MATERIALIZED (
     SELECT node, service, service_id, '{REGISTERED}' AS state, min(time) AS first, max(ended) AS last, 1 AS count
     FROM registrations GROUP BY node, service, service_id
     UNION ALL
-    SELECT node, service, service_id, state, min(time), max(ended), count(*) FROM problems
+    SELECT node, service, service_id, state, min(time), max(ended), iif(max(ended - time) < :interval, count(*), 1) FROM problems
     GROUP BY iif(ended - time < :interval, time / :interval, -time), node, service, service_id, state
     LIMIT {MAX_ROWS + 1}
 )

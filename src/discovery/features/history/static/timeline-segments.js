@@ -9,7 +9,9 @@ export const SECOND = 1_000_000;
  * @property {number} start
  * @property {number} end
  * @property {string} state
- * @property {number} [affected] Instances that have the state.
+ * @property {boolean} [isCombined] Only combined periods have the state, so it has not lasted all the time.
+ * @property {number} [affected] Instances that are known to have had the state at the same time.
+ * @property {number} [possible] The same with all combined periods, whose parts may or may not overlap.
  * @property {number} [total] Instances that are registered.
  */
 
@@ -51,12 +53,16 @@ function sweep(spans, { from, to }, evaluate) {
 }
 
 /** Combine neighbours with the same state. Their counts become those of the time with the most affected instances. */
-export function joinEqual(segments) {
+export function joinEqual(segments, fields = ["state"]) {
   const joined = [];
   for (const segment of segments) {
     const last = joined.at(-1);
-    if (last?.state !== segment.state) joined.push({ ...segment });
-    else Object.assign(last, segment.affected > last.affected ? segment : {}, { start: last.start, end: segment.end });
+    if (fields.some((field) => last?.[field] !== segment[field])) {
+      joined.push({ ...segment });
+      continue;
+    }
+    const extent = { start: last.start, end: segment.end, possible: Math.max(last.possible, segment.possible) };
+    Object.assign(last, segment.affected > last.affected ? segment : {}, extent);
   }
   return joined;
 }
@@ -72,15 +78,29 @@ const PRECEDENCE = [
   ["registered", "passing"],
 ];
 
+/** Return the spans, and a copy of each combined one with a state such as `combined critical`. */
+const markCombined = (spans) =>
+  spans.flatMap((span) => (span.isCombined ? [span, { ...span, state: `combined ${span.state}` }] : span));
+
 function evaluateInstance(countOpen) {
-  return { state: countOpen("registered") ? PRECEDENCE.find(([name]) => countOpen(name))[1] : "absent" };
+  if (!countOpen("registered")) return { state: "absent", isCombined: false };
+  const [name, state] = PRECEDENCE.find(([name]) => countOpen(name));
+  return { state, isCombined: countOpen(name) === countOpen(`combined ${name}`) };
 }
 
 function evaluateService(countOpen) {
   const total = [...PROBLEMS, "passing"].reduce((sum, state) => sum + countOpen(state), 0);
   const isKnown = !countOpen("gap") || countOpen("recorded");
   const state = isKnown ? ([...PROBLEMS, "passing"].find(countOpen) ?? "absent") : "gap";
-  return { state, affected: countOpen(state), total };
+  const possible = countOpen(state);
+  const certain = possible - countOpen(`combined ${state}`);
+  return {
+    state,
+    isCombined: !certain,
+    affected: certain || Math.min(1, possible),
+    possible,
+    total: total && total + countOpen("combined absent"),
+  };
 }
 
 function toPeriod(row) {
@@ -88,6 +108,7 @@ function toPeriod(row) {
   const isPartial = (row.Count > 1 || row.OfSidecar) && ["maintenance", "deregistered"].includes(row.State);
   return {
     row,
+    isCombined: row.Count > 1,
     start: parseTime(row.StartTime),
     end: row.EndTime ? parseTime(row.EndTime) : Infinity,
     state: isPartial ? `partly ${row.State}` : row.State,
@@ -99,7 +120,8 @@ function listInstances(periods, range) {
   return [...byOwner].flatMap(([key, own]) => {
     const row = own.find(({ state }) => state === "registered")?.row;
     if (!row) return [];
-    const segments = joinEqual(sweep([...own, ...(byOwner.get(ownerKey(row.Node)) ?? [])], range, evaluateInstance));
+    const spans = markCombined([...own, ...(byOwner.get(ownerKey(row.Node)) ?? [])]);
+    const segments = joinEqual(sweep(spans, range, evaluateInstance), ["state", "isCombined"]);
     return [{ key, node: row.Node, name: row.ServiceName, id: row.ServiceID, segments }];
   });
 }
@@ -125,6 +147,6 @@ export function buildTimeline(health, gapRows, range) {
     .filter((span) => isProblem(span) && gaps.some(({ start, end }) => start < span.start && span.end < Math.min(end, range.to)))
     .map((span) => ({ ...span, state: "recorded" }));
   /** @type {Segment[]} */
-  const segments = sweep([...spans, ...gaps, ...recorded], range, evaluateService);
+  const segments = sweep([...markCombined(spans), ...gaps, ...recorded], range, evaluateService);
   return { ...range, recorder: health.Node, periods, instances, gaps, segments, episodes: joinEqual(segments) };
 }

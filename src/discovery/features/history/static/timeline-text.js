@@ -2,7 +2,7 @@
 import { now } from "../../ui/static/core/api.js";
 import { capitalize, count, number } from "../../ui/static/core/format.js";
 import { PROBLEMS, stateWords } from "../../ui/static/core/health.js";
-import { isProblem, SECOND } from "./timeline-segments.js";
+import { isProblem, joinEqual, SECOND } from "./timeline-segments.js";
 
 const UNITS = { day: 86_400, hour: 3600, minute: 60, second: 1 };
 
@@ -32,13 +32,16 @@ const nameState = (state) => capitalize(stateWords(state));
 export const pastPredicate = (state, verb) => (state === "warning" ? "had a warning" : `${verb} ${stateWords(state)}`);
 
 /** Return the state of a segment in a few words. */
-export function describeSegment({ state, affected, total }) {
+export function describeSegment({ state, isCombined, affected, possible, total }) {
   if (state === "gap") return "not recorded";
   if (state === "absent") return "not registered";
-  return total > 1 ? `${number(affected)} of ${number(total)} ${stateWords(state)}` : stateWords(state);
+  const share = total > 1 ? `${possible > affected ? "at least " : ""}${number(affected)} of ${number(total)} ` : "";
+  return `${share}${stateWords(state)}${isCombined ? " at times" : ""}`;
 }
 
-const describeShare = ({ affected, total }) => (total > 1 ? `, on up to ${number(affected)} of ${number(total)} instances` : "");
+function describeShare({ affected, possible, total }) {
+  return total > 1 ? `, on ${possible > affected ? "at least" : "up to"} ${number(affected)} of ${number(total)} instances` : "";
+}
 
 /** Return "14 minutes since 03:12". It may have lasted longer if it touches a gap, or the start of the timeline. */
 function describeEpisode(episode, { episodes, isLive }) {
@@ -61,7 +64,7 @@ function describeState(state, timeline) {
   if (periods.some(({ row }) => row.Count > 1)) {
     const times = number(sum(periods.map(({ row }) => row.Count)));
     const end = lasts ? "now" : formatTime(last.end);
-    const share = describeShare(episodes.reduce((widest, episode) => (episode.affected > widest.affected ? episode : widest)));
+    const share = describeShare(joinEqual(episodes)[0]);
     return `Checks ${pastPredicate(state, "were")} ${times} times between ${formatTime(episodes[0].start)} and ${end}${share}.`;
   }
   if (episodes.length === 1) return `${name} for ${describeEpisode(last, timeline)}.`;

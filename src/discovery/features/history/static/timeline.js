@@ -41,14 +41,16 @@ async function readTimeline(filter, sidecars, chosen, until, signal) {
   const health = await read(`history/health?${new URLSearchParams({ ...filter, ...period })}&optional`, signal);
   if (health.Unreachable) throw new Error(`No history is available from ${listNames(health.Unreachable)}.`);
   if (!health.Node) return null;
+  // The rows of a day are too coarse for an hour, because the server combines short periods by the length of the request.
+  if (!chosen && parseTime(health.Start) > end - PERIODS.get("hour"))
+    return readTimeline(filter, sidecars, "hour", until, signal);
   const scope = { ...period, ...(filter.node && { node: filter.node }) };
   health.Rows.push(...(await readSidecarProblems(health, sidecars, scope, signal)));
   const gaps = await read(`history/gaps?${new URLSearchParams({ ...period, agent: health.Node, limit: "10000" })}`, signal);
   // The browser knows the agent's clock only within seconds, and the latest change must lie before the end.
   const times = [health.Start, ...health.Rows.map((row) => row.EndTime || row.StartTime)];
   const to = until || Math.max(now() * 1000, parseTime(times.reduce((a, b) => (a > b ? a : b))) + 1);
-  const shown = chosen || (parseTime(health.Start) > end - PERIODS.get("hour") ? "hour" : USUAL_PERIOD);
-  return { ...buildTimeline(health, gaps.Rows, { from: end - PERIODS.get(shown), to, isLive: !until }), period: shown };
+  return { ...buildTimeline(health, gaps.Rows, { from, to, isLive: !until }), period: chosen || USUAL_PERIOD };
 }
 
 function useTimeline(filter, sidecars, period, until) {
