@@ -116,6 +116,13 @@ class ChangeBatch(msgspec.Struct, frozen=True):
     complete: bool
 
 
+class Restore(msgspec.Struct, frozen=True):
+    """Restore of a snapshot by an operator."""
+
+    unix_seconds: float
+    is_partial: bool
+
+
 class ChangeFeed:
     """Latest changes after `index`. The feed is not replicated: it is empty after a start or a restore."""
 
@@ -134,9 +141,12 @@ class ChangeFeed:
         self._objects_after = index
         self._transfers: dict[str, int] = {}
         """Index of the last transfer of keys from or to another store, by their prefix."""
+        self.restore: Restore | None = None
+        """The restore with which the feed begins."""
 
-    def reset(self, index: int) -> None:
+    def reset(self, index: int, restore: Restore | None = None) -> None:
         """Drop all changes, because the state was replaced."""
+        self.restore = restore
         self._records.clear()
         self.transitions.clear()
         self.versions.reset(index)

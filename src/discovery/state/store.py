@@ -36,7 +36,7 @@ from discovery.model.requests import (
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, to_change, watched_topics
+from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
 from .snapshot import InvalidSnapshot, Snapshot
@@ -460,11 +460,11 @@ class StateStore:
         self._set_database(dropped.copy_small_tables(self._changes))
         yield from dropped.release()
 
-    def _replace_database(self, database: Database) -> Steps[None]:
+    def _replace_database(self, database: Database, restore: Restore | None = None) -> Steps[None]:
         """Replace the database at once. The returned steps notify the blocking queries and release the old one."""
         replaced = self._database
         self._set_database(database)
-        self.feed.reset(self.index)
+        self.feed.reset(self.index, restore)
         return _notify_and_release(self.watches.fire_all(), replaced)
 
     def _apply_restore(self, command: c.RestoreChunk) -> Steps[None]:
@@ -496,8 +496,10 @@ class StateStore:
         self.index = max(self.index, index)
         if feature:
             yield from self._restore_feature(loader.database, feature, unix_seconds)
+        elif scopes:
+            yield from self._restore_partially(loader, unix_seconds)
         else:
-            yield from self._restore_partially(loader) if scopes else self._restore_fully(loader.database, unix_seconds)
+            yield from self._restore_fully(loader.database, unix_seconds)
 
     def _find_replaced_feature(self, scopes: list[ScopeRow]) -> type[FeatureState] | None:
         """Return the state that a partial snapshot replaces, if it is that of a feature. Raises `InvalidSnapshot`."""
@@ -518,13 +520,13 @@ class StateStore:
     def _restore_fully(self, database: Database, unix_seconds: float) -> Steps[None]:
         for kind in {**self._database.features, **database.features}:
             yield from database.feature(kind).take_over(self.feature(kind), unix_seconds)
-        yield from self._replace_database(database)
+        yield from self._replace_database(database, Restore(unix_seconds, is_partial=False))
 
-    def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
+    def _restore_partially(self, loader: SnapshotLoader, unix_seconds: float) -> Steps[None]:
         self._changes.index = self.index
         for scope in loader.scopes:
             yield from restore_scope(self._database, loader.database, scope, self.index)
-        self.feed.reset(self.index)
+        self.feed.reset(self.index, Restore(unix_seconds, is_partial=True))
         yield from _notify_and_release(self.watches.fire_all(), loader.database)
 
 

@@ -37,11 +37,15 @@ def log_in(tab: Tab, secret: str, *keys: str) -> None:
 def test_empty_list_without_token_claims_nothing(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/services")
     expect(tab.page.locator(".empty")).to_have_text("Without a token, you see only what service:read allows. Log in")
+    expect(tab.sentence).to_have_text("Log in to see the services.")
+    for path, things in {"nodes": "the nodes", "nodes/web-01": "web-01", "config": "the entries"}.items():
+        tab.open(protected, f"dc1/{path}")
+        expect(tab.sentence).to_have_text(f"Log in to see {things}.")
 
 
 def test_mesh_and_etcd_without_token_claim_nothing(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/intentions")
-    expect(tab.sentence).to_have_text("There are no intentions to show.")
+    expect(tab.sentence).to_have_text("Log in to see the intentions.")
     tab.expect_text("Without a match, the default policy denies the connection.")
     tab.expected_failures = ["403"]
     tab.press("g", "e")
@@ -70,7 +74,7 @@ def test_remembered_read_only_token_has_no_buttons(tab: Tab, protected: Agent) -
     expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
     tab.activate("Token")
     tab.confirm("Log out")
-    tab.expect_text("There are no services to show.")
+    tab.expect_text("Log in to see the services.")
     assert tab.page.evaluate("sessionStorage.length") == 0
 
 
@@ -82,7 +86,7 @@ def test_only_a_remembered_login_reaches_new_tabs_and_ends_in_all(tab: Tab, prot
     with tab.page.context.new_page() as second_page, tab.page.context.new_page() as third_page:
         second, third = Tab(second_page), Tab(third_page)
         second.open(protected, "dc1/services")
-        second.expect_text("There are no services to show.")
+        second.expect_text("Log in to see the services.")
         log_in(second, secret, "Tab", "Space")
         second.expect_text("payments")
         third.open(protected, "dc1/services")
@@ -91,7 +95,7 @@ def test_only_a_remembered_login_reaches_new_tabs_and_ends_in_all(tab: Tab, prot
         third.activate("Token")
         expect(third.dialog.get_by_role("checkbox")).to_be_checked()
         third.confirm("Log out")
-        second.expect_text("There are no services to show.")
+        second.expect_text("Log in to see the services.")
 
 
 def test_refusals_show_text_of_api(tab: Tab, protected: Agent) -> None:
@@ -105,7 +109,7 @@ def test_refusals_show_text_of_api(tab: Tab, protected: Agent) -> None:
 
 def test_policy_and_token_are_created_edited_and_deleted(tab: Tab, protected: Agent) -> None:
     tab.open(protected, "dc1/acls/policies")
-    expect(tab.sentence).to_have_text("This page needs acl:read.")
+    expect(tab.sentence).to_have_text("Log in to see the policies.")
     log_in(tab, _ROOT)
     tab.activate("New policy")
     tab.fill("Name", "audit")

@@ -35,6 +35,8 @@ def fill_etcd(server: Agent) -> None:
 
 
 def test_one_line_tells_how_to_enable_etcd(tab: Tab, agent: Agent) -> None:
+    tab.open(agent, "dc1/settings")
+    expect(tab.page.get_by_label("Main").get_by_role("link")).to_have_text(["Services", "Nodes", "Keys", "Cluster", "Mesh"])
     tab.open(agent, "dc1/etcd")
     tab.expect_text("etcd's API is off.", "etcd { enabled = true }")
 
@@ -42,7 +44,9 @@ def test_one_line_tells_how_to_enable_etcd(tab: Tab, agent: Agent) -> None:
 def test_keys_and_leases_can_be_read_until_etcd_requires_a_login(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     with run_agent(tmp_path, "s1", "-dev", "-log-level=info", etcd_flag()) as server:
         fill_etcd(server)
-        tab.open(server, "dc1/etcd")
+        assert server.http("GET", "/v1/agent/members")[0]["Tags"]["etcd"] == "1"
+        tab.open(server, "dc1/settings")
+        tab.page.get_by_role("link", name="etcd").click()
         expect(tab.sentence).to_have_text("etcd has 211 keys.")
         tab.page.get_by_role("link", name="Next page").click()
         expect(tab.names.first).to_have_text("job-199")

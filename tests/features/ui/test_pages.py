@@ -2,14 +2,15 @@
 
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Route, expect
 
-from tests.cluster.agents import Agent
+from tests.cluster.agents import Agent, run_agent
 
 from .browser import ROOT, Tab
-from .example import TIMEOUT_OUTPUT
+from .example import TIMEOUT_OUTPUT, instance, register
 
 _PAGES = {
     "services": "3 services are degraded.",
@@ -66,6 +67,21 @@ def test_service_shows_versions_and_their_use(tab: Tab, shop: Agent) -> None:
     expect(tab.page.get_by_text("Open dashboard")).to_have_attribute("href", "https://example.com/dc1?s=payments")
     tab.press("Escape")
     expect(tab.sentence).to_contain_text("3 services")
+
+
+def test_pages_show_a_failed_check_of_a_node_a_long_id_and_a_restore(tab: Tab, tmp_path: Path) -> None:
+    row = instance("payments-api-of-host5-8000")
+    row["Checks"].append({"CheckID": "disk", "Name": "disk", "Status": "critical"})
+    with run_agent(tmp_path, "s1", "-dev", "-log-level=info") as server:
+        register(server, row)
+        tab.open(server, f"dc1/services/{row['Service']['Service']}")
+        expect(tab.page.get_by_label("Views").get_by_role("link")).to_have_text(["Instances 1", "Tags and metadata", "Changes"])
+        assert tab.names.evaluate("element => element.scrollWidth <= element.clientWidth")
+        tab.open(server, "dc1/nodes")
+        expect(tab.sentence).to_contain_text("Node web-01 failed the check “disk”")
+        url = f"{tab.origins[-1]}v1/snapshot"
+        assert tab.page.request.put(url, data=tab.page.request.get(url).body()).ok
+        tab.expect_text("Snapshot restored")
 
 
 def test_filter_matches_tags_metadata_and_status(tab: Tab, shop: Agent) -> None:

@@ -42,6 +42,7 @@ def test_deregistration_includes_the_sidecar(tab: Tab, agent: Agent) -> None:
 
 def test_topology_shows_failures_first_and_links_to_intentions(tab: Tab, mesh: Agent) -> None:
     tab.open(mesh, "dc1/services/payments/topology")
+    expect(tab.page.get_by_label("Views")).to_contain_text("Routing")
     expect(tab.page.locator(".callers li")).to_contain_text(
         ["couponsDenied by * → payments", "checkoutAllowed", "edge2 HTTP rules", "refundsAllowed", "All other servicesDenied"]
     )

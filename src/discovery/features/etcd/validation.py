@@ -87,6 +87,9 @@ def _list_initial_members(options: Options) -> dict[str, str]:
 
 def _derive(etcd: Etcd, derived: Derived) -> Derived:
     tags = {RESTORED_FOLDER_TAG: "1"} if etcd.has_restored_folder else {}
+    if etcd.enabled:
+        # Tells the web interface of client agents that the API is on.
+        tags["etcd"] = "1"
     if etcd.cluster_name:
         tags[CLUSTER_NAME_TAG] = hashlib.sha256(etcd.cluster_name.encode()).hexdigest()[:16]
     # Clients of gRPC offer only HTTP/2. Those that offer both, such as curl, want the JSON gateway.

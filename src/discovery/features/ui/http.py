@@ -65,6 +65,7 @@ class RecentChangeList(Record, frozen=True):
     index: int
     changes: list[ui.RecentChange]
     unavailable_prefixes: list[str] | None = None
+    restore: ui.RecentRestore | None = None
 
 
 class KeyMatchList(Record, frozen=True):
@@ -111,7 +112,9 @@ async def list_changes(context: RequestContext) -> Reply:
     fold_below = filters["key_prefix"] if "fold" in context.params else None
     request = ui.RecentChangesRequest(since=since, limit=limit, fold_below=fold_below, **filters, **context.query_options())
     reply = await context.call(INTERNAL_RECENT_CHANGES, request)
-    return await context.query_reply(RecentChangeList(reply.index, reply.changes, reply.unavailable or None), reply)
+    return await context.query_reply(
+        RecentChangeList(reply.index, reply.changes, reply.unavailable or None, reply.restore), reply
+    )
 
 
 @documented("Searches the names and values of keys.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)

@@ -138,11 +138,19 @@ class RecentChange(Record, frozen=True, kw_only=True):
     burst: Burst | None = None
 
 
+class RecentRestore(Record, frozen=True, kw_only=True):
+    """Restore of a snapshot, or of a part of one. The server remembers no change before it."""
+
+    time: str = ""
+    is_partial: bool = False
+
+
 class RecentChanges(QueryMeta, frozen=True, kw_only=True):
     """Changes, newest first. Those under the prefixes in `unavailable` are missing, because a range has not replied."""
 
     changes: list[RecentChange] = always(new_list)
     unavailable: list[str] = always(new_list)
+    restore: RecentRestore | None = None
 
 
 def merge_recent_changes(request: RecentChangesRequest, replies: list[RecentChanges]) -> RecentChanges:

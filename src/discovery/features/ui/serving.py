@@ -104,6 +104,8 @@ async def serve(context: RequestContext) -> Reply:
 
 def _render_page(context: RequestContext) -> bytes:
     api, options = context.api, context.api.options
+    # Client agents learn of a feature of the servers from the gossip tag with its name.
+    enabled = set(options.enabled_features).union(*(member.tags for member in api.agent.members(wan=False) or ()))
     parameters = {
         "contentPath": options.ui_path,
         "datacenter": api.agent.datacenter,
@@ -115,7 +117,7 @@ def _render_page(context: RequestContext) -> bytes:
         "canWrite": options.can_write(context.request.remote),
         "serviceDashboard": options.ui_service_dashboard,
         "features": {
-            feature.name: {**_FILES.manifests.get(feature.name, {}), "isEnabled": feature.name in options.enabled_features}
+            feature.name: {**_FILES.manifests.get(feature.name, {}), "isEnabled": feature.name in enabled}
             for feature in api.schema.features
         },
     }

@@ -2,7 +2,7 @@
 import { cli } from "../../ui/static/actions/confirm.js";
 import { Actions } from "../../ui/static/components/actions.js";
 import { List } from "../../ui/static/components/list.js";
-import { Empty, FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
+import { Empty, FilterInput, Headline, Loaded, loginOr, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
 import { count, number } from "../../ui/static/core/format.js";
 import { filterRows } from "../../ui/static/core/health.js";
@@ -41,9 +41,10 @@ function EntryList({ entries, params }) {
   const subject = rows.length ? count(rows.length, "entry configures", "entries configure") : "No entry configures";
   const advice = html`
     <${Empty} text="Create one here, or from a file:" command=${cli("config write", "web.hcl")} needs="service:read" />`;
+  const text = agent.hasAcls ? `The token may read ${count(rows.length, "entry", "entries")}.` : `${subject} the mesh.`;
   return html`
     <${Headline} title="Configuration" actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}
-      text=${agent.hasAcls ? `The token may read ${count(rows.length, "entry", "entries")}.` : `${subject} the mesh.`}>
+      ...${rows.length ? { text } : loginOr("the entries", { text })}>
       Entries set protocols, routing, gateways and intentions.
     <//>
     <${Tabs} tabs=${PAGES} current="config" href=${link}>

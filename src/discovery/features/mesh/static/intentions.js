@@ -1,7 +1,7 @@
 /** @file Intentions: which services may connect. */
 import { Actions } from "../../ui/static/components/actions.js";
 import { createIntention, DefaultPolicy, IntentionList } from "./intention-list.js";
-import { FilterInput, Headline, Loaded, Tabs } from "../../ui/static/components/page.js";
+import { FilterInput, Headline, Loaded, loginOr, Tabs } from "../../ui/static/components/page.js";
 import { useWatch } from "../../ui/static/core/api.js";
 import { count } from "../../ui/static/core/format.js";
 import { agent, html } from "../../ui/static/core/html.js";
@@ -29,9 +29,11 @@ export default function Intentions({ params }) {
       ? count(intentions.length, "intention decides", "intentions decide")
       : "No intention decides";
     const mayBeHidden = agent.hasAcls && !intentions.length;
-    const sentence = mayBeHidden ? "There are no intentions to show." : `${subject} which services may connect.`;
+    const headline = mayBeHidden
+      ? loginOr("the intentions", { text: "There are no intentions to show." })
+      : { text: `${subject} which services may connect.` };
     return html`
-      <${Headline} title="Intentions" text=${sentence}
+      <${Headline} title="Intentions" ...${headline}
         actions=${html`<${Actions} actions=${[create]} needs=${[]} />`}>
         The first one that matches applies. <${DefaultPolicy} />${scope.some(Boolean) && scopeNotice}
       <//>

@@ -23,7 +23,7 @@ from discovery.tasks import STEP_SECONDS, Pauses, get_scheduler, runtime
 
 from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
-from .recent_changes import includes_keys, list_changes
+from .recent_changes import describe_restore, includes_keys, list_changes
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -171,7 +171,8 @@ class UiReader:
                 end = runtime.monotonic()
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
             self._shared_changes.put(key, shared)
-        return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=list(shared.reply.changes))
+        changes, restore = list(shared.reply.changes), describe_restore(self._store)
+        return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
         async with self._searches.acquire():

@@ -1,12 +1,13 @@
 """Latest changes of keys, nodes, services and checks, with their times and former states."""
 
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
 from operator import attrgetter
 
 from msgspec.structs import replace
 
 from discovery.acl import permissions
-from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
+from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest, RecentRestore
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition, changes_status
@@ -29,6 +30,14 @@ def list_changes(store: StateStore, request: RecentChangesRequest, may_read: May
     key_changes = yield from _select_keys(store, keys, request.key_prefix, may_read, limit)
     changes = sorted(catalog_changes + key_changes, key=attrgetter("index"), reverse=True)
     return RecentChanges(index=index, changes=changes[:limit])
+
+
+def describe_restore(store: StateStore) -> RecentRestore | None:
+    """Return the restore after which the changes begin, if there is one."""
+    if (restore := store.feed.restore) is None:
+        return None
+    time = f"{datetime.fromtimestamp(restore.unix_seconds, UTC):%Y-%m-%dT%H:%M:%SZ}" if restore.unix_seconds else ""
+    return RecentRestore(time=time, is_partial=restore.is_partial)
 
 
 def includes_keys(request: RecentChangesRequest) -> bool:

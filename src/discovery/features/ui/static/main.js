@@ -64,6 +64,7 @@ function Bar({ datacenter, section }) {
     "?": () => loadDialog("help"),
   });
   const login = html`<button class="link" onClick=${() => loadDialog("login")}>${token.value ? "Token" : "Log in"}</button>`;
+  const sections = SECTIONS.filter((entry) => !entry.isHidden || entry === findSection(section));
   const renderSection = (entry) => html`
     <a href=${link(...entry.segments)} aria-current=${entry === findSection(section) && "page"}>${entry.label}</a>`;
   return html`
@@ -75,7 +76,7 @@ function Bar({ datacenter, section }) {
         discovery
       </a>
       <div class="datacenter"><${DatacenterChoice} datacenter=${datacenter} section=${section} /><${ReadOnlyLock} /></div>
-      <nav class="tabs" aria-label="Main">${SECTIONS.map(renderSection)}</nav>
+      <nav class="tabs" aria-label="Main">${sections.map(renderSection)}</nav>
       <${ConnectionState} />
       <button class="find" onClick=${() => openDialog(Search)}>
         <span>Find<span class="wide"> a service, node or key</span></span><kbd>/</kbd>

@@ -102,10 +102,23 @@ function renderLines(changes) {
   return html`<ol class="changes">${changes.toReversed().map(renderLine).reverse()}</ol>`;
 }
 
+function Restore({ restore: { Time: time, IsPartial: isPartial } }) {
+  return html`
+    <ol class="changes">
+      <li>
+        <${Time} time=${time} />
+        <div>
+          <b>${isPartial ? "Part of a snapshot" : "Snapshot"} restored</b>
+          <div class="quiet">Neither what it replaced nor earlier changes are listed.</div>
+        </div>
+      </li>
+    </ol>`;
+}
+
 function Sections({ changes }) {
   const [showsAll, setShowsAll] = useState(false);
   const { health = [], others = [] } = Object.groupBy(changes, (change) => (change.Kind === "check" ? "health" : "others"));
-  if (!health.length) return others.length ? renderLines(others) : html`<p class="quiet">There are no recent changes.</p>`;
+  if (!health.length) return others.length ? renderLines(others) : html`<p class="quiet">No recent change to show.</p>`;
   const shown = health.filter((change, position) => showsAll || position < FIRST_HEALTH_LINES || isProblem(change));
   const more = html`<button class="link" onClick=${() => setShowsAll(true)}>Show ${health.length - shown.length} more</button>`;
   return html`
@@ -117,8 +130,9 @@ function Sections({ changes }) {
 /** `filter` has query parameters such as `service=web`. */
 export function Changes({ filter = "" }) {
   const query = useWatch(`internal/ui/changes?fold&limit=${MAX_LINES}&${filter}`, { isSecondary: true });
-  const renderChanges = ({ Changes: changes, UnavailablePrefixes: missing }) => [
+  const renderChanges = ({ Changes: changes, UnavailablePrefixes: missing, Restore: restore }) => [
     missing && html`<p class="warning">Changes under ${listNames(missing)} are missing: a range does not reply.</p>`,
+    restore && html`<${Restore} restore=${restore} />`,
     html`<${Sections} changes=${changes ?? []} />`,
   ];
   // The page already reports a lost connection.

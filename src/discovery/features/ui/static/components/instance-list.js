@@ -8,6 +8,7 @@ import { List } from "./list.js";
 import { Age, Empty, Shape } from "./page.js";
 
 const HEADINGS = { address: "Address", checks: "Checks", version: "Version", age: "Since" };
+const PIXELS_PER_LETTER = 9;
 
 /** Return the rows for one state: a heading, and the instances with each output followed by that output. */
 function listGroup(instances, state) {
@@ -49,8 +50,11 @@ function renderRow(row, isOnNode) {
 /** `isOnNode`: the instances share a node, so the rows name their service instead. */
 export function InstanceList({ instances, isOnNode, ...props }) {
   const items = useMemo(() => STATES.flatMap((state) => listGroup(instances, state)), [instances]);
+  // Each row is a grid of its own, so the browser cannot fit the column to the longest ID.
+  const letters = instances.reduce((longest, { id }) => Math.max(longest, id.length), 0);
   return html`
     <${List} items=${items} label="Instances" kind="instance" renderRow=${(row) => renderRow(row, isOnNode)} ...${props}
+      style=${{ "--id-width": `${letters * PIXELS_PER_LETTER}px` }}
       headings=${{ select: "", shape: "", name: "Instance", owner: isOnNode ? "Service" : "Node", ...HEADINGS }}>
       <${Empty} text="There are no instances to show." needs="service:read" />
     <//>`;

@@ -132,9 +132,10 @@ function Headings({ kind, headings }) {
  * @param {string} [props.view] Filter and order that the user has chosen. If it changes, the rows move at once.
  * @param {boolean} [props.isPartial] More items are loading.
  * @param {ReturnType<typeof useSelection>} [props.selection]
+ * @param {object} [props.style]
  * @param {any} [props.children] Content for an empty list.
  */
-export function List({ items: latest, label, kind, renderRow, headings, view, isPartial, selection, children }) {
+export function List({ items: latest, label, kind, renderRow, headings, view, isPartial, selection, style, children }) {
   const container = useRef(null);
   const items = useSteadyOrder(latest, view);
   const positions = useVisiblePositions(container, items.length);
@@ -155,7 +156,7 @@ export function List({ items: latest, label, kind, renderRow, headings, view, is
     <${Row} key=${items[position].key} item=${items[position]} position=${position} isCurrent=${position === cursor}
       isNew=${!knownKeys.has(items[position].key)} ...${shared} />`;
   return html`
-    <div class="list scroll ${kind}-list" tabindex="0">
+    <div class="list scroll ${kind}-list" tabindex="0" style=${style}>
       ${headings && items.length > 0 && html`<${Headings} kind=${kind} headings=${headings} />`}
       <div ref=${container} class="rows" role="list" aria-label=${label} style=${{ "--total": items.length }}>
         ${positions.map(renderPosition)}

@@ -90,6 +90,15 @@ export function Headline({ title, bold, text, parents = [], actions, children })
     </div>`;
 }
 
+const isLoggedOut = () => agent.hasAcls && !token.value;
+
+/** Return the properties of a headline for `things` of which the reply has none. Without a token, they may only be hidden. */
+export const loginOr = (things, headline) => (isLoggedOut() ? { bold: "Log in", text: ` to see ${things}.` } : headline);
+
+/** Return the same for one object. `predicate` says that it is missing. */
+export const describeMissing = (name, predicate) =>
+  loginOr(name, { bold: name, text: ` ${predicate}${agent.hasAcls ? ", as far as the token may see" : ""}.` });
+
 const LoginButton = () => html`<button class="button" onClick=${() => loadDialog("login")}>Log in</button>`;
 
 export function ErrorNotice({ query: { error, data, readAt, reload } }) {
@@ -112,7 +121,9 @@ export const Loading = () => html`<div class="loading" role="status" aria-label=
 export function Loaded({ query, isPart, children: renderData }) {
   function renderPlaceholder() {
     if (!query.error) return html`<${Loading} />`;
-    return !isPart && html`<${Headline} title="Error" text="This page could not be read." />`;
+    const failure = { text: "This page could not be read." };
+    const headline = query.error.status === 403 ? loginOr("this page", failure) : failure;
+    return !isPart && html`<${Headline} title="Error" ...${headline} />`;
   }
   return html`<${ErrorNotice} query=${query} />${query.data === undefined ? renderPlaceholder() : renderData(query.data)}`;
 }

@@ -56,7 +56,7 @@ export function useStore(store) {
 
 /**
  * `canWrite` is false if `allow_write_http_from` excludes the address of the browser. `features` has the manifest of each
- * feature by its name, with `isEnabled` for the agent that serves the page.
+ * feature by its name, with `isEnabled` if it is on at the agent that serves the page, or a server announces it.
  * @type {{contentPath: string, datacenter: string, node: string, version: string, domain: string, hasAcls: boolean,
  *   canWrite: boolean, firstRows: number, serviceDashboard: string, features: Record<string, any>}}
  */

@@ -95,8 +95,9 @@ export function useInstances(name) {
   // The instances are also of use if their proxies cannot be read.
   const isReady = query.data && (proxies.data || proxies.error);
   const data = useMemo(() => isReady && toInstances(query.data, proxies.data), [query.data, proxies.data, !isReady]);
+  const hasProxies = Object.keys(proxies.data ?? {}).length > 0;
   // The read of the proxies is refused if the token may not see the service, which then has no instances.
-  return { ...(proxies.error && !query.error && data?.length ? proxies : query), data };
+  return { ...(proxies.error && !query.error && data?.length ? proxies : query), data, hasProxies };
 }
 
 export const readInstancesOf = async (name) =>

@@ -1,13 +1,14 @@
 /** @file Sections of the bar, those of features included, and the module for each address. */
 import { agent } from "./html.js";
 
-const featureSections = Object.entries(agent.features).flatMap(([feature, { sections = [] }]) =>
-  sections.map((section) => ({ ...section, feature })),
+const featureSections = Object.entries(agent.features).flatMap(([feature, { sections = [], isEnabled }]) =>
+  sections.map((section) => ({ ...section, feature, isHidden: section.isOptional && !isEnabled })),
 );
 
 /**
  * `key` follows `g`, `segments` is the address of the link, and `pages` has modules by the first segment of their address.
- * @type {{label: string, key: string, segments: string[], pages?: Record<string, string>, feature?: string}[]}
+ * @type {{label: string, key: string, segments: string[], pages?: Record<string, string>, feature?: string,
+ *   isHidden?: boolean}[]}
  */
 export const SECTIONS = [
   { label: "Services", key: "s", segments: ["services"] },

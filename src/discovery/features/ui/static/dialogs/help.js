@@ -15,7 +15,9 @@ const KEYS = {
   o: "Show the full output of the check",
   "e n y": "Edit, create, copy",
   "Ctrl+Enter": "Review the edited value",
-  g: `Then ${SECTIONS.map(({ key, label }) => `${key} ${label}`).join(", ")}`,
+  g: `Then ${SECTIONS.filter(({ isHidden }) => !isHidden)
+    .map(({ key, label }) => `${key} ${label}`)
+    .join(", ")}`,
 };
 
 export default function Help() {

@@ -2,7 +2,7 @@
 import { deleteObject } from "../actions/access.js";
 import { Actions, rule, useMissingRule } from "../components/actions.js";
 import { List } from "../components/list.js";
-import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, Empty, Facts, FilterInput, Headline, Loaded, loginOr, Tabs } from "../components/page.js";
 import { path, read, useLoad, useWatch } from "../core/api.js";
 import { capitalize, count } from "../core/format.js";
 import { listGrants } from "../core/grants.js";
@@ -85,7 +85,8 @@ export default function Access({ segments: [requested, id], params }) {
   const query = useWatch(agent.hasAcls && missing === "" ? `acl/${tab}` : "");
   if (!agent.hasAcls)
     return html`<${Headline} title="Access" text="Access control is off.">The setting acl.enabled turns it on.<//>`;
-  if (missing) return html`<${Headline} title="Access" text="This page needs ${missing}." /><${Empty} needs=${missing} />`;
+  const refusal = loginOr(`the ${tab}`, { text: `This page needs ${missing}.` });
+  if (missing) return html`<${Headline} title="Access" ...${refusal} /><${Empty} needs=${missing} />`;
   const filter = (params.get("filter") ?? "").toLowerCase();
   const toRows = (objects) => objects.map(toRow).sort((a, b) => a.name.localeCompare(b.name));
   return html`

@@ -1,7 +1,7 @@
 /** @file Instance: its checks, addresses and metadata. */
 import { InstanceActions } from "../actions/instances.js";
 import { Checks } from "../components/checks.js";
-import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, describeMissing, Facts, Headline, Loaded, Tabs } from "../components/page.js";
 import { Parts, partTabs } from "../components/parts.js";
 import { Sidecars } from "../components/sidecar.js";
 import { hostAndPort } from "../core/format.js";
@@ -45,7 +45,7 @@ export default function Instance({ segments: [name, ...rest], params }) {
     const top = html`
       <${Parts} slot="instance-top" name=${name} node=${node} instanceId=${id} instances=${instance ? [instance] : []}
         params=${params} />`;
-    if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />${top}`;
+    if (!instance) return html`<${Headline} ...${heading} ...${describeMissing(id, `is not registered on ${node}`)} />${top}`;
     const tabs = [
       { id: "checks", label: "Checks", total: instance.checks.length },
       ...listProxyTabs(instance),

@@ -6,7 +6,7 @@ import { Changes } from "../components/changes.js";
 import { Checks } from "../components/checks.js";
 import { InstanceList } from "../components/instance-list.js";
 import { useSelection } from "../components/list.js";
-import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, describeMissing, Facts, Headline, Loaded, Tabs } from "../components/page.js";
 import { Sessions } from "../components/sessions.js";
 import { path, useWatch } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
@@ -82,6 +82,7 @@ export default function NodePage({ segments: [name, tab] }) {
   const renderPage = () =>
     catalog.data
       ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} />`
-      : html`<${Headline} title=${name} bold=${name} text=" is not in the catalog." parents=${[["Nodes", link("nodes")]]} />`;
+      : html`
+        <${Headline} title=${name} ...${describeMissing(name, "is not in the catalog")} parents=${[["Nodes", link("nodes")]]} />`;
   return html`<${Loaded} query=${catalog.data === undefined ? catalog : checks}>${renderPage}<//>`;
 }

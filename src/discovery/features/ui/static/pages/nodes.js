@@ -1,6 +1,6 @@
 /** @file Nodes: which have failed, and which run instances with problems. */
 import { NodeActions } from "../actions/nodes.js";
-import { Empty, Headline, Loaded } from "../components/page.js";
+import { Empty, Headline, Loaded, loginOr } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
 import { useSummaries } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
@@ -10,22 +10,31 @@ import { link } from "../core/router.js";
 
 const renderRow = (row) => renderSummary(row, link("nodes", row.key), row.address);
 
+/** Return whether a check of the node itself is critical, which removes all its instances from the results. */
+const failsOwnCheck = (row) => row.state === "critical" && !row.problem.ServiceID;
+
+/** Return the headline for the nodes that do not answer, or else for those that fail a check of their own. */
 function describeNodes(rows, failed) {
   const { length: total } = rows;
-  if (failed.length === 1) return { bold: `Node ${failed[0].key} stopped answering`, text: `${atTime(failed[0].since)}.` };
-  if (failed.length) return { bold: `${number(failed.length)} of ${number(total)} nodes stopped answering.` };
+  if (failed.length) {
+    const [{ key, problem, since }] = failed;
+    const check = failed.length === 1 && problem.Name ? `the check “${problem.Name}”` : "a check";
+    const event = hasFailedNode(failed[0]) ? "stopped answering" : `failed ${check}`;
+    if (failed.length === 1) return { bold: `Node ${key} ${event}`, text: `${atTime(since)}.` };
+    return { bold: `${number(failed.length)} of ${number(total)} nodes ${event}.` };
+  }
   if (total > 1) return { text: `None of the ${number(total)} nodes has failed.` };
-  return { text: total ? "The only node has not failed." : "There are no nodes to show." };
+  return total ? { text: "The only node has not failed." } : loginOr("the nodes", { text: "There are no nodes to show." });
 }
 
 export default function Nodes({ params }) {
   function renderPage({ rows }) {
-    const failed = rows.filter(hasFailedNode);
-    const others = rows.filter((row) => row.state === "critical" && !hasFailedNode(row)).length;
+    const failed = rows.filter(rows.some(hasFailedNode) ? hasFailedNode : failsOwnCheck);
+    const others = rows.filter((row) => row.state === "critical").length - failed.length;
     const noun = failed.length ? "other node" : "node";
     return html`
       <${Headline} title="Nodes" ...${describeNodes(rows, failed)}>
-        ${others ? count(others, `${noun} has`, `${noun}s have`) : `No ${noun} has`} a critical check.
+        ${rows.length > 0 && `${others ? count(others, `${noun} has`, `${noun}s have`) : `No ${noun} has`} a critical check.`}
       <//>
       <${SummaryList} rows=${rows} params=${params} kind="node" filterLabel="Filter by name, IP or metadata"
         renderRow=${renderRow} renderActions=${(nodes) => html`<${NodeActions} nodes=${nodes} />`}>

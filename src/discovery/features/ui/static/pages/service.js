@@ -4,7 +4,7 @@ import { SelectionBar } from "../components/actions.js";
 import { Changes } from "../components/changes.js";
 import { InstanceList } from "../components/instance-list.js";
 import { List, useSelection } from "../components/list.js";
-import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, describeMissing, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
 import { Parts, partTabs } from "../components/parts.js";
 import { path } from "../core/api.js";
 import { count, listNames, number, unique } from "../core/format.js";
@@ -17,7 +17,6 @@ const MAX_VALUES = 4;
 
 function describeState(instances, affected) {
   const total = instances.length;
-  if (!total) return " has no instances.";
   if (total === 1) return `: the only instance ${statePredicate(instances[0].state, 1)}.`;
   if (!affected.length) return `: all ${number(total)} instances are passing.`;
   return `: ${number(affected.length)} of ${number(total)} instances ${statePredicate(affected[0].state, affected.length)}.`;
@@ -25,7 +24,7 @@ function describeState(instances, affected) {
 
 function describeClients(instances, affected) {
   const served = selectServed(instances);
-  if (!served.length) return "Clients get no address.";
+  if (!served.length) return `Clients ${agent.hasAcls && !instances.length ? "with the same rights " : ""}get no address.`;
   const share = `Clients are sent to ${number(served.length)} of ${number(instances.length)}`;
   if (!served.every(isHealthy)) return `${share}, because the service is below its panic threshold.`;
   const areOthers = affected.length && !isHealthy(affected[0]) && served.length + affected.length === instances.length;
@@ -52,9 +51,11 @@ function ServiceHeadline({ name, instances }) {
   const worst = PROBLEMS.find((state) => instances.some((instance) => instance.state === state));
   const affected = instances.filter((instance) => instance.state === worst);
   const reasons = unique(affected.map((instance) => shortReason(instance.problem)));
+  const headline = instances.length
+    ? { bold: name, text: describeState(instances, affected) }
+    : describeMissing(name, "has no instances");
   return html`
-    <${Headline} title=${name} bold=${name} text=${describeState(instances, affected)}
-      parents=${[["Services", link("services")]]}>
+    <${Headline} title=${name} ...${headline} parents=${[["Services", link("services")]]}>
       ${reasons.length === 1 && `The reason is “${reasons[0]}”. `}
       ${describeClients(instances, affected)}${describeMeshClients(instances)} <${DashboardLink} name=${name} />
     <//>`;
@@ -124,14 +125,16 @@ function LabelList({ name, instances }) {
     <//>`;
 }
 
-function ServiceView({ name, tab, instances, params }) {
+function ServiceView({ name, tab, instances, hasProxies, params }) {
+  // A name without instances may still have routes and intentions.
+  const mayBeInMesh = hasProxies || !instances.length || instances.some(({ service }) => service.Kind);
   const filter = params.get("filter");
   const matches = useMemo(() => filterRows(instances, filter), [instances, filter]);
   const selection = useSelection(matches);
   const tabs = [
     { id: "instances", label: "Instances", total: instances.length, filterLabel: "Filter by node, tag or metadata" },
     { id: "tags", label: "Tags and metadata" },
-    ...partTabs("service-tab"),
+    ...partTabs("service-tab").filter(({ id, needsProxy }) => mayBeInMesh || !needsProxy || id === tab),
     { id: "history", label: "Changes" },
   ];
   const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
@@ -151,8 +154,8 @@ function ServiceView({ name, tab, instances, params }) {
 }
 
 export default function Service({ segments: [name, tab], params }) {
-  return html`
-    <${Loaded} query=${useInstances(name)}>
-      ${(instances) => html`<${ServiceView} name=${name} tab=${tab} instances=${instances} params=${params} />`}
-    <//>`;
+  const query = useInstances(name);
+  const renderPage = (instances) => html`
+    <${ServiceView} name=${name} tab=${tab} instances=${instances} hasProxies=${query.hasProxies} params=${params} />`;
+  return html`<${Loaded} query=${query}>${renderPage}<//>`;
 }

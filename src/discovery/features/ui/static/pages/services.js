@@ -1,6 +1,6 @@
 /** @file Services: what is down, since when, and why. */
 import { Actions, rule } from "../components/actions.js";
-import { Empty, Headline, Loaded } from "../components/page.js";
+import { Empty, Headline, Loaded, loginOr } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
 import { CURL_PUT, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
@@ -16,7 +16,7 @@ const nameRows = (rows) => listNames(rows.map((row) => row.key));
 
 function describeFailedNodes(nodes) {
   const areSilent = nodes.every((node) => node.CheckID === AGENT_CHECK);
-  if (nodes.length > 1) return ` ${number(nodes.length)} nodes ${areSilent ? "stopped answering" : "have failed"}.`;
+  if (nodes.length > 1) return ` ${number(nodes.length)} nodes ${areSilent ? "stopped answering" : "have a critical check"}.`;
   const event = areSilent ? "stopped answering" : "failed a check";
   return nodes.map(({ Node, Since }) => html` Node <span class="word">${Node}</span> ${event}${atTime(Since)}.`);
 }
@@ -64,7 +64,7 @@ function ServicesHeadline({ rows, failedNodes, omitted, isPartial }) {
   const text = [!bold && describeWell(total, isPartial), second && ` ${second}`, describeFailedNodes(failedNodes)];
   const isCalm = instances > 0 && !problems.some((row) => row.summary.Impact);
   return html`
-    <${Headline} title="Services" bold=${bold} text=${text}>
+    <${Headline} title="Services" ...${total ? { bold, text } : loginOr("the services", { text })}>
       ${isPartial && total > 0 && "The token may not read all services and nodes. "}
       ${isCalm && `${count(instances, "instance is", "instances are")} registered, and none is critical. `}
       ${describeNodeCauses(problems, failedNodes)}
