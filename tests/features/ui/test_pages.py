@@ -69,7 +69,7 @@ def test_service_shows_versions_and_their_use(tab: Tab, shop: Agent) -> None:
     expect(tab.sentence).to_contain_text("3 services")
 
 
-def test_pages_show_a_failed_check_of_a_node_a_long_id_and_a_restore(tab: Tab, tmp_path: Path) -> None:
+def test_pages_show_a_failed_check_of_a_node_a_long_id_and_a_restore(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     row = instance("payments-api-of-host5-8000")
     row["Checks"].append({"CheckID": "disk", "Name": "disk", "Status": "critical"})
     with run_agent(tmp_path, "s1", "-dev", "-log-level=info") as server:
@@ -82,6 +82,8 @@ def test_pages_show_a_failed_check_of_a_node_a_long_id_and_a_restore(tab: Tab, t
         url = f"{tab.origins[-1]}v1/snapshot"
         assert tab.page.request.put(url, data=tab.page.request.get(url).body()).ok
         tab.expect_text("Snapshot restored")
+        # The page would report the loss of its agent.
+        tab.open(agent, "settings")
 
 
 def test_filter_matches_tags_metadata_and_status(tab: Tab, shop: Agent) -> None:

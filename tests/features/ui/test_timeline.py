@@ -121,7 +121,7 @@ def test_new_history_opens_on_hour_and_does_not_move_the_tabs(tab: Tab, mesh: Ag
     expect(tab.button("Day")).to_have_attribute("aria-pressed", "true")
 
 
-def test_separate_short_failures_are_no_outage(tab: Tab, tmp_path: Path) -> None:
+def test_separate_short_failures_are_no_outage(tab: Tab, agent: Agent, tmp_path: Path) -> None:
     with run_agent(tmp_path, "s1", "-server", "-bootstrap", "-ui", HISTORY) as server:
         write_short_failures(server)
         tab.open(server, "dc1/services/api")
@@ -131,6 +131,8 @@ def test_separate_short_failures_are_no_outage(tab: Tab, tmp_path: Path) -> None
         for period in ("Day", "Week"):
             tab.open(server, f"dc1/services/api?period={period.lower()}")
             expect(summary).to_contain_text(re.compile(r"3 times.* 1 of 2 instances"))
+        # The page would report the loss of its agent.
+        tab.open(agent, "settings")
 
 
 def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> None:
