@@ -1,4 +1,4 @@
-# Run with "promtool test rules alert-tests.yml". Each alert must fire for the instance "bad" only.
+# Run with "promtool test rules alert-tests.yml". Each alert must fire for the instance or service "bad" only.
 rule_files:
 - raft-alerts.yml
 - agent-alerts.yml
@@ -481,4 +481,117 @@ tests:
     eval_time: 35m
     exp_samples:
     - labels: '{alertname="DiscoveryJobMissing"}'
+      value: 1
+# Three minutes without a leader, and later two leaders at once. One alert fires without a break, from minute 1 to 15.
+- name: DiscoveryServiceDown
+  interval: 1m
+  input_series:
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="bad"}
+    values: 1x5 stale
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="good"}
+    values: 0x5 stale
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="brief"}
+    values: 0 0 1 0 0 0 stale
+  - series: consul_health_services_omitted{job="discovery",instance="s1",datacenter="dc1"}
+    values: 0x5 stale
+  - series: consul_health_service_down{job="discovery",instance="s2",datacenter="dc1",service="bad"}
+    values: _x9 1x3 stale
+  - series: consul_health_service_down{job="discovery",instance="s2",datacenter="dc1",service="good"}
+    values: _x9 0x3 stale
+  - series: consul_health_service_down{job="discovery",instance="s2",datacenter="dc1",service="brief"}
+    values: _x9 0x3 stale
+  - series: consul_health_services_omitted{job="discovery",instance="s2",datacenter="dc1"}
+    values: _x9 0x3 stale
+  - series: consul_health_service_down{job="discovery",instance="s3",datacenter="dc1",service="bad"}
+    values: _x12 1x3 0x10
+  - series: consul_health_service_down{job="discovery",instance="s3",datacenter="dc1",service="good"}
+    values: _x12 0x14
+  - series: consul_health_service_down{job="discovery",instance="s3",datacenter="dc1",service="brief"}
+    values: _x12 0x14
+  - series: consul_health_services_omitted{job="discovery",instance="s3",datacenter="dc1"}
+    values: _x12 0x14
+  - series: consul_health_service_down{job="discovery",instance="t1",datacenter="dc2",service="bad"}
+    values: 0x30
+  - series: consul_health_services_omitted{job="discovery",instance="t1",datacenter="dc2"}
+    values: 0x30
+  promql_expr_test:
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 8m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
+      value: 1
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 12m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
+      value: 1
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 16m
+    exp_samples: []
+  - expr: sum by (alertname, datacenter, service) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+    eval_time: 25m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
+      value: 15
+# The leader changes in minute 11.
+- name: DiscoveryServiceGone
+  interval: 1m
+  input_series:
+  - series: up{job="discovery",instance="s2"}
+    values: 1x80
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="bad"}
+    values: 0x5 stale
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="good"}
+    values: 0x10 stale
+  - series: consul_health_services_omitted{job="discovery",instance="s1",datacenter="dc1"}
+    values: 0x10 stale
+  - series: consul_health_service_down{job="discovery",instance="s2",datacenter="dc1",service="good"}
+    values: _x12 0x70
+  - series: consul_health_services_omitted{job="discovery",instance="s2",datacenter="dc1"}
+    values: _x12 0x70
+  promql_expr_test:
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 11m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServiceGone",datacenter="dc1",service="bad"}'
+      value: 1
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServiceGone",datacenter="dc1",service="bad"}'
+      value: 1
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 70m
+    exp_samples: []
+# A service that the limit has displaced is not reported as gone.
+- name: DiscoveryServicesOmitted
+  interval: 1m
+  input_series:
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="omitted"}
+    values: 0x5 stale
+  - series: consul_health_service_down{job="discovery",instance="s1",datacenter="dc1",service="good"}
+    values: 0x30
+  - series: consul_health_services_omitted{job="discovery",instance="s1",datacenter="dc1"}
+    values: 0x5 7x24
+  promql_expr_test:
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServicesOmitted",datacenter="dc1"}'
+      value: 1
+# The token may read services only in dc2.
+- name: DiscoveryServicesHidden
+  interval: 1m
+  input_series:
+  - series: consul_health_services_omitted{job="discovery",instance="s1",datacenter="dc1"}
+    values: 0x30
+  - series: consul_health_service_down{job="discovery",instance="t1",datacenter="dc2",service="good"}
+    values: 0x30
+  - series: consul_health_services_omitted{job="discovery",instance="t1",datacenter="dc2"}
+    values: 0x30
+  promql_expr_test:
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServicesHidden",datacenter="dc1"}'
       value: 1

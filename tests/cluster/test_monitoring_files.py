@@ -24,7 +24,7 @@ pytestmark = pytest.mark.processes("other programs")
 FOLDER = Path(__file__).parents[2] / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
-OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers")
+OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service")
 OF_SECONDARY = re.compile("replication_(lag|primary)")
 """Series that `test_replaced_primary.py` reads from a secondary datacenter."""
 

@@ -261,8 +261,8 @@ class FakeAgent:
 
 
 class FakeMetrics(Metrics):
-    def as_json(self) -> dict[str, object]:
+    def as_json(self, sees_service: Callable[[str], bool] | None = None) -> dict[str, object]:
         return {"Gauges": []}
 
-    def as_prometheus(self) -> bytes:
+    def as_prometheus(self, sees_service: Callable[[str], bool] | None = None) -> bytes:
         return b"# HELP x\n"

@@ -18,7 +18,7 @@ from discovery.model.records import HealthCheck
 from discovery.model.requests import ChangesReply
 from tests.features.cases import collect_lines
 from tests.http.conftest import ROUTES, ApiHarness, encode_request
-from tests.http.fakes import META
+from tests.http.fakes import META, FakeMetrics
 from tests.http.identities import FakeIdentities
 
 OPEN = {"/v1/agent/connect/ca/roots", "/v1/openapi.json"}
@@ -46,6 +46,7 @@ async def api() -> AsyncIterator[ApiHarness]:
         reader='service "web" { policy = "read" }',
         node='node "node1" { policy = "write" }',
         agent='agent "node1" { policy = "write" }',
+        monitor='agent "node1" { policy = "read" } service "web" { policy = "read" }',
         operator='operator = "write"',
         events='event "deploy" { policy = "read" }',
     )
@@ -191,3 +192,16 @@ async def test_profiles_need_operator_permission_and_enable_debug(api: ApiHarnes
     api.server.reconfigure(HttpOptions(enable_debug=True))
     assert (await api.get("/debug/pprof/", X_Consul_Token="agent")).status == 403
     assert (await api.get("/debug/pprof/", X_Consul_Token="operator")).status == 200
+
+
+async def test_metrics_stream_omits_the_lookups_of_hidden_services(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(FakeMetrics, "as_json")
+    client = await api.connect()
+    client.send(encode_request("GET", "/v1/agent/metrics/stream?token=monitor"))
+    await client.reader.readuntil(b"\r\n\r\n")
+    for name in ("db", "web"):
+        api.metrics.health_service_query.of(name).inc()
+    api.metrics.end_window()
+    line = await client.reader.readuntil(b"}\n")
+    assert b'"web"' in line
+    assert b'"db"' not in line

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from discovery.acl.resolver import Identities
@@ -25,6 +26,7 @@ from . import settings
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
+from .service_health import list_health_series
 
 
 class ServerMode:
@@ -89,6 +91,7 @@ class ServerMode:
         metrics.state_services.read = lambda: store.usage().services
         metrics.state_service_instances.read = lambda: store.usage().instances
         metrics.state_kv_entries.read = lambda: store.usage().keys
+        metrics.list_health_series = partial(list_health_series, store, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
 

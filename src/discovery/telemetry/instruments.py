@@ -18,7 +18,7 @@ MILLISECONDS: Final = 1000.0
 PLAIN: Final = 1.0
 _RECENT: Final = 512
 _MAX_CHILDREN: Final = 1024
-_MAX_LABEL_LENGTH: Final = 256
+MAX_LABEL_LENGTH: Final = 256
 """Any client can choose the value of a label, such as the name of a service, and a child is never removed."""
 QUANTILES: Final = (0.5, 0.9, 0.99)
 
@@ -201,7 +201,7 @@ class Family(Generic[T]):
     def of(self, *values: str) -> T:
         child = self._children.get(values)
         if child is None:
-            if len(self._children) >= _MAX_CHILDREN or any(len(value) > _MAX_LABEL_LENGTH for value in values):
+            if len(self._children) >= _MAX_CHILDREN or any(len(value) > MAX_LABEL_LENGTH for value in values):
                 values = self._other
             child = self._children.setdefault(values, self._make())
         return child

@@ -12,7 +12,7 @@ import gc
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
@@ -22,13 +22,17 @@ from discovery.tasks import Usage, runtime
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample
 from .process_memory import read_memory_limit, read_resident_bytes
-from .prometheus import Kind, Series, encode_series, unlabelled
+from .prometheus import Kind, Series, encode_gauges, encode_series, unlabelled
 
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
 Declaration: TypeAlias = tuple[str, str, str, float | None]
 """Series of a feature: a `Metric` of `model/feature.py`."""
+SeesService: TypeAlias = Callable[[str], bool]
+"""Returns whether the reader of the metrics may read a service."""
+SeesInstance: TypeAlias = Callable[[str, str], bool]
+"""Returns whether the reader of the metrics may read an instance, given the names of its node and its service."""
 
 
 class ClientApi(msgspec.Struct, frozen=True):
@@ -78,6 +82,14 @@ class _Series(msgspec.Struct, frozen=True):
         for values, instrument in self.children():
             yield dict(zip(self.labels, values, strict=True)), instrument
 
+    def restrict(self, sees_service: SeesService | None) -> "_Series":
+        """Return this series without the children whose label `service` names a hidden service."""
+        if sees_service is None or "service" not in self.labels:
+            return self
+        position = self.labels.index("service")
+        visible = [child for child in self.children() if sees_service(child[0][position])]
+        return msgspec.structs.replace(self, children=lambda: visible)
+
 
 class Metrics:
     """All series of an agent. Those without labels exist from the start, except the gauges of the leader.
@@ -107,6 +119,8 @@ class Metrics:
         self._window_ended = asyncio.Event()
         self.is_leader: Callable[[], bool] = lambda: False
         """Returns whether this agent reports the gauges of the leader."""
+        self.list_health_series: Callable[[SeesInstance], Awaitable[list[Series]]] | None = None
+        """On a server, returns the gauges of the health of services."""
         self.raft_observer = RaftObserver()
         """A feature may replace it. It misses the events before that, such as the first election."""
         self._declare_raft()
@@ -453,13 +467,24 @@ class Metrics:
 
     # --- Output ------------------------------------------------------------------------------------------------------
 
-    def as_prometheus(self) -> bytes:
-        """Return all series in Prometheus's text format. On the event loop, load `PROMETHEUS_MODULE` first."""
+    def as_prometheus(self, sees_service: SeesService | None = None) -> bytes:
+        """Return the series in Prometheus's text format. On the event loop, load `PROMETHEUS_MODULE` first."""
         allowed = [
             Series(_UNFIT.sub("_", self._full_name(each)), each.kind, each.help, each.labels, each.children())
-            for each in self._allowed_series()
+            for each in self._allowed_series(sees_service)
         ]
         return encode_series([*allowed, *self.list_alert_series()])
+
+    async def encode_service_health(self, sees_instance: SeesInstance) -> bytes:
+        """Return the leader's gauges of services, in the format of `as_prometheus`. Their names never contain the host."""
+        if self.list_health_series is None or not self.is_leader():
+            return b""
+        gauges = await self.list_health_series(sees_instance)
+        return await encode_gauges(
+            each._replace(name=_UNFIT.sub("_", self._prefix + each.name))
+            for each in gauges
+            if self._allows_name(self._prefix + each.name)
+        )
 
     def list_alert_series(self) -> Iterator[Series]:
         """Yield the series with the names that alerting rules for Raft use. The filter does not apply to them."""
@@ -473,12 +498,12 @@ class Metrics:
         mean = self.raft_replication_append_entries_rpc.recent_mean()
         yield unlabelled("raft_replication_append_entries_rpc_duration_seconds", "gauge", text, mean)
 
-    def as_json(self) -> dict[str, object]:
+    def as_json(self, sees_service: SeesService | None = None) -> dict[str, object]:
         """Return the body of `agent/metrics`: current gauges, and the other series for the last complete window."""
         gauges: list[dict[str, object]] = []
         counters: list[dict[str, object]] = []
         samples: list[dict[str, object]] = []
-        for series in self._allowed_series():
+        for series in self._allowed_series(sees_service):
             name = self._full_name(series)
             for labels, instrument in series.each():
                 if isinstance(instrument, Gauge):
@@ -497,11 +522,14 @@ class Metrics:
             is_allowed = self._allows(series)
             yield from [(name, labels, instrument, is_allowed) for labels, instrument in series.each()]
 
-    def _allowed_series(self) -> Iterator[_Series]:
-        return (series for series in sorted(self._series, key=lambda series: series.name) if self._allows(series))
+    def _allowed_series(self, sees_service: SeesService | None) -> Iterator[_Series]:
+        ordered = sorted(self._series, key=lambda series: series.name)
+        return (series.restrict(sees_service) for series in ordered if self._allows(series))
 
     def _allows(self, series: _Series) -> bool:
-        name, name_with_host = self._prefix + series.name, self._full_name(series)
+        return self._allows_name(self._prefix + series.name, self._full_name(series))
+
+    def _allows_name(self, name: str, name_with_host: str = "") -> bool:
         for prefix, allowed in self._rules:
             if name.startswith(prefix) or name_with_host.startswith(prefix):
                 return allowed

@@ -2,7 +2,10 @@
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from discovery.tasks import Pauses
 
 from .instruments import QUANTILES, Counter, Gauge, Histogram, Instrument, Sample
 
@@ -12,6 +15,7 @@ if TYPE_CHECKING:
 PROMETHEUS_MODULE: Final = "prometheus_client"
 """On the event loop, pass this to `load_module` before calling `encode_series`."""
 _COUNTER_HEAD: Final = re.compile(rb"^# HELP (\S+)_total (.*)\n# TYPE \S+ counter$", re.MULTILINE)
+_CHILDREN_PER_STEP: Final = 50
 
 Kind = Literal["counter", "gauge", "summary", "histogram"]
 Value = Instrument | float
@@ -42,6 +46,23 @@ def encode_series(series: Iterable[Series]) -> bytes:
     # The library appends `_total` in the head of each counter, but those of Consul and some of etcd lack this suffix.
     own = _COUNTER_HEAD.sub(rb"# HELP \1 \2\n# TYPE \1 counter", generate_latest(_Collector(series)))
     return own + generate_latest(process)
+
+
+async def encode_gauges(gauges: Iterable[Series]) -> bytes:
+    """Return gauges that have many children, with pauses."""
+    from prometheus_client import generate_latest
+
+    parts: list[bytes] = []
+    pauses = Pauses()
+    for series in gauges:
+        children, repeated_lines = iter(series.children), 0
+        while batch := list(islice(children, _CHILDREN_PER_STEP)):
+            text = generate_latest(_Collector([series._replace(children=batch)]))
+            parts.append(text.split(b"\n", repeated_lines)[-1])
+            # The lines HELP and TYPE may appear only once.
+            repeated_lines = 2
+            await pauses.pause_if_due()
+    return b"".join(parts)
 
 
 class _Collector(NamedTuple):

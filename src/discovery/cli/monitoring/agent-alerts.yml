@@ -1,6 +1,6 @@
 # Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
 # Every selector names that job, because a scraped service can export any metric.
-# Gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
+# Most gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
 groups:
 - name: discovery.rules
   rules:
@@ -237,3 +237,47 @@ groups:
     annotations:
       summary: A range uses more than 90% of its size limit
       description: Delete keys, or raise the limit with "discovery range update".
+  # Only the leader reports services. These alerts omit its labels, so that they continue with the next leader.
+  # While no leader reports, the last values apply.
+  - alert: DiscoveryServiceDown
+    expr: |-
+      max by (job, datacenter, service) (
+        consul_health_service_down{job="discovery"}
+        or (last_over_time(consul_health_service_down{job="discovery"}[5m])
+          unless on (datacenter) consul_health_services_omitted{job="discovery"})
+      ) == 1
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: The service {{ $labels.service }} has no healthy instance in {{ $labels.datacenter }}
+      description: Run "discovery status" with the name of the service, which says why.
+  # Above the limit, a service without gauges may still be registered.
+  - alert: DiscoveryServiceGone
+    expr: |-
+      group by (job, datacenter, service) (last_over_time(consul_health_service_down{job="discovery"}[1h]))
+      unless on (datacenter, service) last_over_time(consul_health_service_down{job="discovery"}[2m])
+      and on (datacenter) max by (datacenter) (max_over_time(consul_health_services_omitted{job="discovery"}[2m])) == 0
+    labels:
+      severity: warning
+    annotations:
+      summary: The last instance of the service {{ $labels.service }} was deregistered in {{ $labels.datacenter }}
+      description: Start the service, unless it was removed on purpose. The alert ends after an hour.
+  - alert: DiscoveryServicesOmitted
+    expr: max by (job, datacenter) (last_over_time(consul_health_services_omitted{job="discovery"}[2m])) > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Some services in {{ $labels.datacenter }} have no gauges, because there are too many or their names are too long
+      description: Look for unwanted registrations with "discovery catalog services". DiscoveryServiceGone cannot fire meanwhile.
+  - alert: DiscoveryServicesHidden
+    expr: |-
+      group by (job, datacenter) (last_over_time(consul_health_services_omitted{job="discovery"}[2m]))
+      unless on (datacenter) last_over_time(consul_health_service_down{job="discovery"}[2m])
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Prometheus sees no service in {{ $labels.datacenter }}, so it cannot report one that is down
+      description: Give the token of Prometheus service:read and node:read.

@@ -6,12 +6,13 @@ import asyncio
 import logging
 import os
 import platform
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from discovery import __version__
-from discovery.acl.permissions import NODE, SERVICE
+from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
@@ -160,15 +161,26 @@ def _read_disk_usage() -> dict[str, object]:
 async def read_metrics(context: RequestContext) -> Reply:
     accept = context.request.headers.get("Accept", "")
     accepts_prometheus = "version=0.0.4" in accept or "application/openmetrics-text" in accept
+    metrics, sees_service = context.api.metrics, await _create_read_test(context, SERVICE)
     if context.params.get("format") != "prometheus" and not accepts_prometheus:
-        return context.json_reply(context.api.metrics.as_json())
+        return context.json_reply(metrics.as_json(sees_service))
     if not context.api.options.prometheus:
         reason = "Prometheus is not enabled since its retention time is not positive"
         # Consul's status, with a comment that Prometheus ignores.
         advice = b'# These metrics are off. Set telemetry { prometheus_retention_time = "60s" } on this agent, and restart it.\n'
         return Reply(200, advice, _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
     await load_module(PROMETHEUS_MODULE)
-    return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
+    sees_node = await _create_read_test(context, NODE)
+    health = await metrics.encode_service_health(lambda node, service: sees_service(service) and sees_node(node))
+    return Reply(200, metrics.as_prometheus(sees_service) + health, _PROMETHEUS_TYPE)
+
+
+async def _create_read_test(context: RequestContext, resource: str) -> Callable[[str], bool]:
+    """Return a function that tells whether the request may read the node or service with a name."""
+    if not context.api.identities.enabled:
+        return lambda _name: True
+    authorizer = (await context.identify()).authorizer
+    return lambda name: authorizer.allows(resource, Access.READ, name)
 
 
 @documented("Streams the metrics of the agent, one JSON object every ten seconds.", reply="application/json")
@@ -179,7 +191,8 @@ async def stream_metrics(context: RequestContext) -> StreamResponse:
         await context.api.metrics.wait_for_window()
         if context.api.identities.enabled:
             await AGENT_READ(context)
-        await response.write(to_json(context.api.metrics.as_json()) + b"\n")
+        sees_service = await _create_read_test(context, SERVICE)
+        await response.write(to_json(context.api.metrics.as_json(sees_service)) + b"\n")
 
 
 @documented("Streams the log of the agent.", params=("loglevel", "logjson"), reply="text/plain")
