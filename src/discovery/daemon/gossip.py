@@ -33,6 +33,7 @@ from discovery.membership.pool import (
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
+from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import Coordinate
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, parse_server
@@ -57,6 +58,12 @@ _MAX_WAN_JOINS: Final = 8
 
 _FIRST_JOIN_SECONDS: Final = 3.0
 """Longest time to wait for the first attempt to join the configured addresses."""
+
+_RESTORE_EVENT: Final = "discovery:restored"
+"""Event after a restore of the whole state. Consul and earlier releases pass it on, and otherwise ignore it."""
+_RESTORES_PER_SECOND: Final = 1 / 300
+_RESTORE_BURST: Final = 3
+"""Limit for the syncs that this event causes. Any member can send it, so they must be much rarer than the periodic ones."""
 
 _MEMBER_EVENTS: Final = {
     MemberJoined: (logging.INFO, "member joined"),
@@ -98,6 +105,7 @@ class GossipPools:
         self._first_join_ended = asyncio.Event()
         self._is_leaving = False
         self._has_met_member = False
+        self._restore_limit = TokenBucket(_RESTORES_PER_SECOND, _RESTORE_BURST, now=0.0)
         self._lan_goal = Goal(lambda: self._mode.find_missing_servers(), lambda: self.cluster_size() == 1, asyncio.Event())
         # The first datacenter may have only its own servers in `retry_join_wan`.
         self._wan_goal = Goal(self._find_missing_datacenter, lambda: False, asyncio.Event())
@@ -110,14 +118,18 @@ class GossipPools:
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
-    async def start(self, mode: AgentMode, user_events: UserEvents, *, on_claim_refuted: Callable[[], None]) -> None:
+    async def start(
+        self, mode: AgentMode, user_events: UserEvents, *, on_claim_refuted: Callable[[], None], on_restore: Callable[[], None]
+    ) -> None:
         """Open the pools. Their events go to `mode` and `user_events`. Raises `StartFailed`.
 
         `on_claim_refuted` is called when other members may have believed a wrong message about this agent.
+        `on_restore` is called when a member reports that the catalog was replaced by that of a snapshot.
         """
         self._mode = mode
         self._user_events = user_events
         self._on_claim_refuted = on_claim_refuted
+        self._on_restore = on_restore
         options = self._options
         lan_address = join_host_port(options.serf_lan or options.bind_addr, options.ports.serf_lan)
         await self._start_pool(self.lan, f"gossip on {lan_address}")
@@ -246,6 +258,8 @@ class GossipPools:
             case UserEvent():
                 self._metrics.serf_events.inc()
                 self._user_events.receive(event.name, event.payload, event.ltime)
+                if event.name == _RESTORE_EVENT and self._restore_limit.try_acquire(asyncio.get_running_loop().time()):
+                    self._on_restore()
             case NameConflict(member, other_address):
                 _log_name_conflict(member, other_address)
             case ClaimRefuted(outdated):
@@ -360,6 +374,11 @@ class GossipPools:
             self.lan.send_user_event(EVENT_PREFIX + name, payload, False)
         except UserEventTooLarge as error:
             raise RequestFailed(str(error)) from None
+
+    def announce_restore(self) -> None:
+        """Ask all agents of the LAN pool, including this one, to sync with the restored catalog."""
+        if self.lan in self._started:
+            self.lan.send_user_event(_RESTORE_EVENT, b"", False)
 
     # --- Keyrings ----------------------------------------------------------------------------------------------------
 

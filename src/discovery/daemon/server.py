@@ -62,6 +62,7 @@ class ServerMode:
             gossip=Gossip(
                 members=gossip.members,
                 fire=gossip.fire_event,
+                announce_restore=gossip.announce_restore,
                 keyring=gossip.execute_keyring_request,
                 rejected_peers=gossip.rejected_peers,
                 wait_for_first_join=gossip.wait_for_first_join,

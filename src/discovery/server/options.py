@@ -92,3 +92,5 @@ class Gossip(msgspec.Struct, frozen=True):
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None
     """Tells the LAN pool the id of the cluster, and further tags that follow from it."""
+    announce_restore: Callable[[], None] = lambda: None
+    """Asks the agents of the LAN pool to sync with the restored catalog."""

@@ -180,7 +180,9 @@ class Server:
         )
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
-        self._restores = Restores(self.replica, self.store, self.duties, self._features.find_external_data)
+        self._restores = Restores(
+            self.replica, self.store, self.duties, self._features.find_external_data, gossip.announce_restore
+        )
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
         self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now

@@ -32,9 +32,17 @@ _CHUNKS_IN_FLIGHT: Final = 8
 
 
 class Restores:
-    """Executes restores on the leader, one at a time."""
+    """Executes restores on the leader, one at a time. `announce` asks the agents to sync with the restored catalog."""
 
-    def __init__(self, replica: Replica, store: StateStore, duties: LeaderDuties, find_external_data: FindExternalData) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        store: StateStore,
+        duties: LeaderDuties,
+        find_external_data: FindExternalData,
+        announce: Callable[[], None],
+    ) -> None:
+        self._announce = announce
         self._replica = replica
         self._store = store
         self._duties = duties
@@ -67,6 +75,7 @@ class Restores:
         term = self._replica.term
         async with external.restore(read()) if external else nullcontext():
             await self._write_chunks(next(read()), term)
+            self._announce()
 
     async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
         """Replace the state by a verified snapshot, whose chunks are read in a thread. Raises what `restore` raises."""
