@@ -9,7 +9,7 @@ import pytest
 from .test_architecture import SOURCE
 
 RISKY_STEP = re.compile(
-    r"""["`](discovery[ ])?(operator[ ]recover|range[ ]recover|operator[ ]state[ ]repair|snapshot[ ]restore(?![ ]-only))
+    r"""["`](discovery[ ])?(operator[ ]recover|range[ ]recover|operator[ ]state[ ]repair|snapshot[ ]restore(?![ ]-(only|key)))
     | \b(delete|remove|empty)([ ](an|the|its|this|their|all|in))*[ ](data_dir|data[ ]director|folder[ ]raft|raft\.db)
     | \bmove\b[^.;:]{0,40}\baway\b
     | \brestore\b[^.;:]{0,20}\bbackup

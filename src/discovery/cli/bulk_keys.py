@@ -18,11 +18,12 @@ _SEPARATORS: Final = re.compile(r"[\s\[,]*")
 
 
 class KeyChange(NamedTuple):
-    """New content of a key. `value` None deletes the key."""
+    """New content of a key. `value` None deletes the key. With `if_index`, the key changes only if that is its `ModifyIndex`."""
 
     key: str
     flags: int = 0
     value: bytes | None = None
+    if_index: int | None = None
 
 
 def key_path(key: str) -> str:
@@ -57,7 +58,10 @@ def decode_pairs(response: Response) -> list[dict[str, Any]]:
 
 
 def write_changes(client: Client, changes: Iterable[KeyChange]) -> Iterator[Sequence[KeyChange]]:
-    """Write changes in order, and yield each batch when it is stored. Raises `CommandError` at the first key that fails."""
+    """Write changes in order, and yield each batch when it is stored. Raises `CommandError` at the first key that fails.
+
+    A change whose `if_index` does not match is skipped, and is in no batch.
+    """
     for batch in _split_into_batches(changes):
         yield from _write_batch(client, batch)
 
@@ -81,9 +85,12 @@ def _encode_transaction(changes: Iterable[KeyChange]) -> bytes:
 
 
 def _build_operation(change: KeyChange) -> dict[str, object]:
-    if change.value is None:
-        return {"Verb": "delete", "Key": change.key}
-    return {"Verb": "set", "Key": change.key, "Flags": change.flags, "Value": base64.b64encode(change.value).decode() or None}
+    operation: dict[str, object] = {"Verb": "delete" if change.value is None else "set", "Key": change.key}
+    if change.value is not None:
+        operation |= {"Flags": change.flags, "Value": base64.b64encode(change.value).decode() or None}
+    if change.if_index is not None:
+        operation |= {"Verb": "delete-cas" if change.value is None else "cas", "Index": change.if_index}
+    return operation
 
 
 def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
@@ -105,7 +112,9 @@ def _write_separately(client: Client, batch: Sequence[KeyChange]) -> Iterator[Se
     for change in batch:
         with error_context(f"Error! Failed writing data for key {change.key}"):
             if change.value is None:
-                client.delete(key_path(change.key))
+                response = client.delete(key_path(change.key), params={"cas": change.if_index})
             else:
-                client.put(key_path(change.key), change.value, {"flags": change.flags or None})
-        yield [change]
+                response = client.put(key_path(change.key), change.value, {"flags": change.flags or None, "cas": change.if_index})
+            is_stored = change.if_index is None or response.json()
+        if is_stored:
+            yield [change]

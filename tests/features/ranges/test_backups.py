@@ -163,6 +163,8 @@ def test_restores_replace_keys_and_ranges_and_raise_indexes(saved: Saved, tmp_pa
         until(lambda: read_layout(cluster) == saved.layout, "the removal of the ranges of a refused restore", SETTLE_SECONDS)
         assert read_all(server) == saved.keys
         assert len(json.loads(run_command(server, "kv", "export"))) == len(saved.keys)
+        exported = json.loads(run_command(server, "kv", "export", f"-snapshot={saved.by_command}"))
+        assert sorted(exported, key=lambda entry: entry["key"]) == json.loads(run_command(server, "kv", "export"))
         details = run_command(server, "snapshot", "inspect", "-kvdetails", "-kvdepth=1", str(saved.by_command))
         assert {("a", "7"), ("main", "1")} <= {tuple(line.split()[:2]) for line in details.splitlines()}
         server.http("PUT", f"/v1/session/destroy/{saved.session}")

@@ -2,12 +2,14 @@
 
 import base64
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from operator import itemgetter
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_path, read_pairs, write_changes
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
@@ -35,20 +37,35 @@ def _get(args: Arguments) -> None:
         key = args.positional[0].removeprefix("/")
     if not key and not many:
         raise CommandError(_MISSING_KEY)
-    client = create_client(args)
     with error_context(_QUERY_FAILED):
         if args.flag("keys"):
-            _show_keys(args, client, key)
+            keys = _list_keys(args, key)
+            print_result(args, "\n".join(keys), keys)
         elif args.flag("recurse"):
-            _show_pairs(args, list(read_pairs(client, key)))
+            _show_pairs(args, sorted(_read_pairs(args, key), key=itemgetter("Key")))
+        elif args.text("snapshot"):
+            _show_pair(args, key, [pair for pair in _read_pairs(args, key) if pair["Key"] == key])
         else:
-            _show_pair(args, key, decode_pairs(client.get(key_path(key), accept=(200, 404))))
+            _show_pair(args, key, decode_pairs(create_client(args).get(key_path(key), accept=(200, 404))))
 
 
-def _show_keys(args: Arguments, client: Client, prefix: str) -> None:
+def _read_pairs(args: Arguments, prefix: str, progress: Progress | None = None) -> Iterator[dict[str, Any]]:
+    """Yield the entries below `prefix`, from the file of `-snapshot` or from the cluster."""
+    if args.text("snapshot"):
+        # That module loads the whole state package, which would slow down the start of each `kv` command.
+        yield from import_module("discovery.cli.commands.snapshot").read_saved_pairs(args, prefix, progress)
+    else:
+        client = create_client(args)
+        yield from read_pairs(client.with_progress(progress.advance) if progress else client, prefix)
+
+
+def _list_keys(args: Arguments, prefix: str) -> list[str]:
     separator = "" if args.flag("recurse") else args.text("separator")
-    keys = decode_pairs(client.get(key_path(prefix), {"keys": True, "separator": separator}, accept=(200, 404)))
-    print_result(args, "\n".join(map(str, keys)), keys)
+    if not args.text("snapshot"):
+        response = create_client(args).get(key_path(prefix), {"keys": True, "separator": separator}, accept=(200, 404))
+        return list(map(str, decode_pairs(response)))
+    names = (pair["Key"].removeprefix(prefix) for pair in _read_pairs(args, prefix))
+    return sorted({prefix + ("".join(name.partition(separator)[:2]) if separator else name) for name in names})
 
 
 def _show_pairs(args: Arguments, pairs: list[dict[str, Any]]) -> None:
@@ -173,7 +190,7 @@ def _export(args: Arguments) -> None:
         raise CommandError(f"Too many arguments (expected 1, got {len(args.positional)})")
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
-        pairs = read_pairs(create_client(args).with_progress(progress.advance), prefix)
+        pairs = _read_pairs(args, prefix, progress)
         # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.
         lines = "["
         for number, pair in enumerate(pairs):
@@ -234,6 +251,14 @@ _CAS_FLAGS: Final = (
     Flag("modify-index", FlagType.UINT, "Expected ModifyIndex for -cas.", needs=("cas",)),
 )
 
+_SNAPSHOT: Final = Flag(
+    "snapshot",
+    help="Backup to read instead of the cluster. No agent is needed.",
+    metavar="file",
+    excludes=("datacenter", "stale"),
+    refuses_empty=True,
+)
+
 KV: Final = Group(
     "kv",
     "Reads and writes the key-value store",
@@ -245,6 +270,7 @@ KV: Final = Group(
             (
                 *SERVER_FLAGS,
                 FORMAT,
+                _SNAPSHOT,
                 Flag("base64", FlagType.BOOL, "Whether to encode values in base64."),
                 Flag("detailed", FlagType.BOOL, "Whether to show flags, indexes and session."),
                 Flag(
@@ -262,7 +288,7 @@ KV: Final = Group(
                     excludes=("recurse",),
                 ),
             ),
-            examples=("app/port", "-recurse app/"),
+            examples=("app/port", "-recurse app/", "-snapshot=backup.snap -keys -recurse"),
         ),
         "put": Action(
             "kv put [options] KEY [DATA]",
@@ -286,14 +312,15 @@ KV: Final = Group(
             "Deletes a key, or all keys with a prefix",
             _delete,
             (*SERVER_FLAGS, FORMAT, *_CAS_FLAGS, Flag("recurse", FlagType.BOOL, "Whether to delete all keys with the prefix.")),
+            'To bring back a deleted key, use its history ("kv rollback KEY") or a backup ("snapshot restore -key=KEY FILE").',
             examples=("app/port", "-recurse app/"),
         ),
         "export": Action(
             "kv export [options] [PREFIX]",
             "Exports the keys with a prefix as JSON",
             _export,
-            (*SERVER_FLAGS, JSON_FORMAT),
-            examples=("app/ > app.json",),
+            (*SERVER_FLAGS, JSON_FORMAT, _SNAPSHOT),
+            examples=("app/ > app.json", "-snapshot=backup.snap app/ > app.json"),
         ),
         "import": Action(
             "kv import [options] DATA",

@@ -1,21 +1,23 @@
 """`snapshot`: snapshots of the server state as files."""
 
+import base64
 import hashlib
 import io
 import os
 import secrets
+import shlex
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, decode_value, read_pairs, write_changes
+from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_path, read_pairs, write_changes
 from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
@@ -41,6 +43,18 @@ _REVIVED: Final = (
     " `acl token list` shows the tokens.\n"
 )
 _GAP: Final = 6
+_MAX_LISTED_KEYS: Final = 20
+
+
+class _StoredKey(NamedTuple):
+    """Key in the cluster, at the time of the comparison."""
+
+    digest: bytes
+    modify_index: int
+    is_locked: bool
+
+
+_ABSENT: Final = _StoredKey(b"", 0, False)
 
 
 def open_archive(path: str, progress: Progress | None = None) -> BinaryIO:
@@ -136,14 +150,11 @@ def _measure_keys(args: Arguments, file: BinaryIO, conversion: Any) -> list[dict
     schema = args.load_schema()
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
-    try:
-        for entry in _read_entries(schema, file, conversion):
-            if entry.key.startswith(args.text("kvfilter")):
-                prefix = "/".join(entry.key.split("/")[: args.number("kvdepth") or None])
-                counts[prefix] += 1
-                sizes[prefix] += len(entry.key.encode()) + len(entry.value or b"")
-    except RequestFailed as error:
-        raise CommandError(f"Error verifying snapshot: {error}") from None
+    for entry in _read_entries(schema, file, conversion):
+        if entry.key.startswith(args.text("kvfilter")):
+            prefix = "/".join(entry.key.split("/")[: args.number("kvdepth") or None])
+            counts[prefix] += 1
+            sizes[prefix] += len(entry.key.encode()) + len(entry.value or b"")
     return [{"Name": prefix, "Count": counts[prefix], "Sum": size} for prefix, size in sizes.most_common()]
 
 
@@ -185,23 +196,23 @@ def _verify(archive: BinaryIO) -> ArchiveMeta:
 def _restore(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     name = args.positional[0]
-    if args.texts("only"):
+    if args.texts("only") or args.texts("key"):
         with error_context("Error restoring keys"):
             _restore_keys(args, name)
     elif args.flag("dry-run"):
-        raise CommandError('-dry-run requires -only. Use "snapshot inspect" to verify a whole snapshot.')
+        raise CommandError('-dry-run requires -only or -key. Use "snapshot inspect" to verify a whole snapshot.')
     else:
         _restore_all(args, name)
 
 
+def _asks(args: Arguments) -> bool:
+    """Return whether to ask: only on a terminal, and never under the name `consul`, whose scripts expect no question."""
+    is_terminal = bool(sys.stdin and sys.stdin.isatty() and sys.stdout.isatty())
+    return is_terminal and not (args.flag("yes") or is_json(args) or program_name() == "consul")
+
+
 def _confirm(args: Arguments, effect: str) -> None:
-    """Ask only on a terminal, and never under the name `consul`: scripts for Consul expect no question."""
-    if (
-        sys.stdin
-        and sys.stdin.isatty()
-        and sys.stdout.isatty()
-        and not (args.flag("yes") or is_json(args) or program_name() == "consul")
-    ):
+    if _asks(args):
         endpoint = create_client(args).endpoint
         confirm(f"{effect} in {args.text('datacenter') or f'the datacenter of {endpoint.socket_path or endpoint.authority}'}")
 
@@ -231,50 +242,107 @@ def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
 
 
 def _restore_keys(args: Arguments, path: str) -> None:
-    """Make the keys that `-only` selects equal to those in the archive. Raises `CommandError` and `RequestError`."""
-    prefixes = tuple(map(_parse_prefix, args.texts("only")))
+    """Make the keys that `-key` and `-only` select equal to those in the archive. Raises `CommandError` and `RequestError`.
+
+    The changes are shown first. Each is written with check-and-set, so it cannot replace a value that was not compared.
+    """
+    keys, prefixes = {key.removeprefix("/") for key in args.texts("key")}, tuple(map(_parse_prefix, args.texts("only")))
     # A comparison with stale values could skip keys that have changed.
     client = create_client(args)._replace(stale=False)
     comparing = Progress("Comparing keys with the snapshot", "bytes read")
     with open_archive(path, comparing) as file:
         with comparing:
-            read_entries, saved = _read_saved_keys(args.load_schema(), file, prefixes)
-            current = _read_current_keys(client.with_progress(comparing.advance), prefixes)
-        written = [key for key, digest in saved.items() if current.get(key) != digest]
+            read_entries = _open_entries(args.load_schema(), file)
+            saved = _digest_saved_keys(read_entries(), keys, prefixes)
+            current = _read_current_keys(client.with_progress(comparing.advance), keys, prefixes)
+        written = sorted(key for key, digest in saved.items() if current.get(key, _ABSENT).digest != digest)
         deleted = sorted(current.keys() - saved.keys())
-        if not args.flag("dry-run"):
-            if written or deleted:
-                _confirm(args, f"write {len(written)} and delete {len(deleted)} keys")
-            _write(client, read_entries(), set(written), deleted)
-    result = {"Written": written, "Deleted": deleted, "Unchanged": len(saved) - len(written), "Done": not args.flag("dry-run")}
-    print_result(args, _format_result(result), result)
+        unchanged, is_done = len(saved) - len(written), not args.flag("dry-run")
+        to_write, to_delete = (
+            [f"{key} (locked by a session)" if current.get(key, _ABSENT).is_locked else key for key in each]
+            for each in (written, deleted)
+        )
+        if is_done and (written or deleted):
+            print(_list_keys("Will write", to_write), _list_keys("Will delete", to_delete), sep="", end="", file=sys.stderr)
+            _check_prefixes(args, [each for each in prefixes if each in saved or each in current], written + deleted)
+            _confirm(args, f"write {len(written)} and delete {len(deleted)} keys")
+            _write(client, read_entries(), set(written), deleted, current)
+    if is_done:
+        text = f"Restored keys: {len(written)} written, {len(deleted)} deleted, {unchanged} unchanged"
+    else:
+        text = _list_keys("Would write", to_write, None) + _list_keys("Would delete", to_delete, None) + "Nothing was changed"
+    print_result(args, text, {"Written": written, "Deleted": deleted, "Unchanged": unchanged, "Done": is_done})
+
+
+def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_KEYS) -> str:
+    lines = [f"{label}: {escape_unprintable(key)}\n" for key in keys[:limit]]
+    if len(keys) > len(lines):
+        lines.append(f"  and {len(keys) - len(lines)} more, which -dry-run lists\n")
+    return "".join(lines)
+
+
+def _check_prefixes(args: Arguments, prefixes: Iterable[str], changed: Sequence[str]) -> None:
+    """Require a confirmation for prefixes that are also keys, if other keys would change: the user may mean that key alone."""
+    for prefix in prefixes:
+        if args.flag("yes") or prefix.endswith("/") or not any(key != prefix and key.startswith(prefix) for key in changed):
+            continue
+        option = escape_unprintable(shlex.quote(f"-key={prefix}"))
+        advice = f'-only also changes the other keys that begin with "{escape_unprintable(prefix)}". For one key, use {option}'
+        if not _asks(args):
+            raise CommandError(f"Error! {advice} instead. For all of them, add -yes. Nothing was changed.")
+        print(f"Warning: {advice} instead.", file=sys.stderr)
 
 
 def _parse_prefix(part: str) -> str:
     section, _, prefix = part.partition("/")
     if section != "kv":
-        raise CommandError(f'Invalid -only "{part}": expected kv/PREFIX, such as kv/app/ for the keys that begin with app/')
+        raise CommandError(
+            f'Invalid -only "{part}": expected kv/PREFIX, such as kv/app/ for all keys under app/. For one key, use -key.'
+        )
     return prefix
 
 
-def _read_saved_keys(
-    schema: Schema, file: BinaryIO, prefixes: tuple[str, ...]
-) -> tuple[Callable[[], Iterator[DirEntry]], dict[str, bytes]]:
-    """Verify the archive. Return a function that reads all its keys again, and the digests of the selected ones."""
+def read_saved_pairs(args: Arguments, prefix: str, progress: Progress | None = None) -> Iterator[dict[str, Any]]:
+    """Yield the entries below `prefix` in the file of `-snapshot`, as the HTTP API has them. Raises `CommandError`.
+
+    The keys of ranges follow those of the main group, so the entries may not be sorted.
+    """
+    with open_archive(args.text("snapshot"), progress) as file:
+        for entry in _open_entries(args.load_schema(), file)():
+            if entry.key.startswith(prefix):
+                yield {
+                    "LockIndex": entry.lock_index,
+                    "Key": entry.key,
+                    "Flags": entry.flags,
+                    "Value": base64.b64encode(entry.value or b"").decode() or None,
+                    **({"Session": entry.session} if entry.session else {}),
+                    "CreateIndex": entry.create_index,
+                    "ModifyIndex": entry.modify_index,
+                }
+
+
+def _open_entries(schema: Schema, file: BinaryIO) -> Callable[[], Iterator[DirEntry]]:
+    """Verify the archive, and return a function that reads all its keys. Both raise `CommandError`."""
     if not file.seekable():
-        raise CommandError("Error opening snapshot file: -only cannot read from a pipe. Save the snapshot to a file first.")
-    try:
-        conversion = _convert(schema, file)
-        if not conversion:
-            verify(file)
-        read_entries = partial(_read_entries, schema, file, conversion)
-        saved = {each.key: _digest(each.flags, each.value or b"") for each in read_entries() if each.key.startswith(prefixes)}
-    except RequestFailed as error:
-        raise CommandError(f"Error verifying snapshot: {error}") from None
+        raise CommandError("Error opening snapshot file: keys cannot be read from a pipe. Save the snapshot to a file first.")
+    if not (conversion := _convert(schema, file)):
+        _verify(file)
+    return partial(_read_entries, schema, file, conversion)
+
+
+def _digest_saved_keys(entries: Iterable[DirEntry], keys: set[str], prefixes: tuple[str, ...]) -> dict[str, bytes]:
+    """Return the digests of the selected keys. Raises `CommandError` if a key or prefix selects none."""
+    selected = (each for each in entries if each.key in keys or each.key.startswith(prefixes))
+    saved = {each.key: _digest(each.flags, each.value or b"") for each in selected}
+    if missing := keys - saved.keys():
+        raise CommandError(
+            f'The snapshot has no key "{min(missing)}". List its keys with "kv get -snapshot=FILE -keys -recurse", '
+            "or use another backup. Nothing was changed."
+        )
     for prefix in prefixes:
         if not any(key.startswith(prefix) for key in saved):
             raise CommandError(f'The snapshot has no keys that begin with "{prefix}". Check the prefix. Nothing was changed.')
-    return read_entries, saved
+    return saved
 
 
 def _read_sections(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[tuple[str, list[Any]]]:
@@ -283,12 +351,23 @@ def _read_sections(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[
 
 
 def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[DirEntry]:
-    return (row for section, rows in _read_sections(schema, file, conversion) if section == "kv" for row in rows)
+    try:
+        yield from (row for section, rows in _read_sections(schema, file, conversion) if section == "kv" for row in rows)
+    except RequestFailed as error:
+        raise CommandError(f"Error verifying snapshot: {error}") from None
 
 
-def _read_current_keys(client: Client, prefixes: tuple[str, ...]) -> dict[str, bytes]:
-    pairs = (pair for prefix in prefixes for pair in read_pairs(client, prefix))
-    return {pair["Key"]: _digest(pair["Flags"], decode_value(pair)) for pair in pairs}
+def _read_current_keys(client: Client, keys: set[str], prefixes: tuple[str, ...]) -> dict[str, _StoredKey]:
+    pairs = chain(
+        (pair for key in keys for pair in decode_pairs(client.get(key_path(key), accept=(200, 404)))),
+        (pair for prefix in prefixes for pair in read_pairs(client, prefix)),
+    )
+    return {
+        pair["Key"]: _StoredKey(_digest(pair["Flags"], decode_value(pair)), pair["ModifyIndex"], bool(pair.get("Session")))
+        for pair in pairs
+        # A proxy may shorten a path with "//" or "..", so that the response has other keys.
+        if pair["Key"] in keys or pair["Key"].startswith(prefixes)
+    }
 
 
 def _digest(flags: int, value: bytes) -> bytes:
@@ -296,19 +375,25 @@ def _digest(flags: int, value: bytes) -> bytes:
     return hashlib.sha256(b"%d %b" % (flags, value)).digest()
 
 
-def _write(client: Client, entries: Iterator[DirEntry], written: set[str], deleted: list[str]) -> None:
-    changes = (KeyChange(entry.key, entry.flags, entry.value or b"") for entry in entries if entry.key in written)
-    with Progress("Restoring keys", "keys", len(written) + len(deleted)) as progress:
-        for batch in write_changes(client, chain(islice(changes, len(written)), map(KeyChange, deleted))):
+def _write(
+    client: Client, entries: Iterator[DirEntry], written: set[str], deleted: list[str], current: dict[str, _StoredKey]
+) -> None:
+    """Change the keys that are still as in `current`. Raises `CommandError` afterwards if others remain."""
+    writes = (KeyChange(entry.key, entry.flags, entry.value or b"") for entry in entries if entry.key in written)
+    changes = chain(islice(writes, len(written)), map(KeyChange, deleted))
+    remaining = {*written, *deleted}
+    with Progress("Restoring keys", "keys", total := len(remaining)) as progress:
+        for batch in write_changes(
+            client, (each._replace(if_index=current.get(each.key, _ABSENT).modify_index) for each in changes)
+        ):
+            remaining.difference_update(change.key for change in batch)
             progress.advance(len(batch))
-
-
-def _format_result(result: dict[str, Any]) -> str:
-    written, deleted = result["Written"], result["Deleted"]
-    if result["Done"]:
-        return f"Restored keys: {len(written)} written, {len(deleted)} deleted, {result['Unchanged']} unchanged"
-    lines = [*(f"Would write: {key}" for key in written), *(f"Would delete: {key}" for key in deleted), "Nothing was changed"]
-    return "\n".join(map(escape_unprintable, lines))
+    if remaining:
+        print(_list_keys("Not restored", sorted(remaining)), end="", file=sys.stderr)
+        raise CommandError(
+            f"Error! These keys have changed since the comparison, and keep their new state. {total - len(remaining)} of {total} "
+            "changes were made. To restore these keys too, run the command again."
+        )
 
 
 SNAPSHOT: Final = Group(
@@ -325,11 +410,17 @@ SNAPSHOT: Final = Group(
         ),
         "restore": Action(
             "snapshot restore [options] FILE",
-            "Replaces the state of the servers with a snapshot",
+            "Restores one key, some keys or the whole state from a snapshot",
             _restore,
             (
                 *SERVER_FLAGS,
                 FORMAT,
+                Flag(
+                    "key",
+                    FlagType.LIST,
+                    "Exact name of a key to restore. All other data remains. May be repeated.",
+                    metavar="key",
+                ),
                 Flag(
                     "only",
                     FlagType.LIST,
@@ -337,11 +428,13 @@ SNAPSHOT: Final = Group(
                     "All other data remains. May be repeated.",
                     metavar="kv/prefix",
                 ),
-                Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -only without making them."),
+                Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -key and -only without making them."),
                 Flag("yes", FlagType.BOOL, "Whether to restore without a confirmation. Only a terminal is asked for one."),
             ),
-            "Tokens, users and permissions that were revoked after the snapshot was saved become valid again, except with -only.",
-            examples=("backup.snap", "-only=kv/app/ -dry-run backup.snap"),
+            "To bring back one deleted key, use -key. With -key and -only, the command first lists the keys that it will change. "
+            "Without them, it replaces the whole state of the servers: tokens, users and permissions that were revoked after the "
+            "snapshot was saved become valid again.",
+            examples=("backup.snap", "-key=app/port backup.snap", "-only=kv/app/ -dry-run backup.snap"),
         ),
         "inspect": Action(
             "snapshot inspect [options] FILE",
@@ -353,6 +446,7 @@ SNAPSHOT: Final = Group(
                 Flag("kvdepth", FlagType.UINT, "Segments of a prefix, or 0 for whole keys.", default=2, needs=("kvdetails",)),
                 Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",)),
             ),
+            'To read its keys and values, use "kv get -snapshot=FILE" or "kv export -snapshot=FILE".',
             examples=("backup.snap",),
         ),
     },

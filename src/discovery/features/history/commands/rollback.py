@@ -1,5 +1,6 @@
 """`kv rollback`: restores an earlier version of a key, unless the key changes meanwhile."""
 
+import shlex
 import time
 from collections.abc import Iterator
 from itertools import chain
@@ -44,10 +45,14 @@ def _roll_back(args: Arguments) -> None:
     key, reader = parse_key(args), Reader(args)
     if is_json(args) and not (args.flag("yes") or args.flag("dry-run")):
         raise CommandError("Error! -format=json allows no confirmation, so -yes or -dry-run is required")
-    if "index" in args.explicit:
-        (entry, _), target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
-    else:
-        entry, target = _find_previous(reader, key)
+    try:
+        if "index" in args.explicit:
+            (entry, _), target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
+        else:
+            entry, target = _find_previous(reader, key)
+    except CommandError as error:
+        advice = f'If a backup has the key, "snapshot restore -key={escape_unprintable(shlex.quote(key))} FILE" brings it back.'
+        raise CommandError(f"{error}\n{advice}") from None
     present = Content.of(entry)
     present_name = f"present: index {entry['ModifyIndex']}" if entry else "present: the key does not exist"
     difference = format_difference(present, target.content, present_name, target.name)
@@ -165,6 +170,7 @@ ROLLBACK: Final = Action(
         Flag("force", FlagType.BOOL, "Whether to change a key that a session has locked."),
         Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
     ),
-    "Shows the difference and asks for confirmation. The key is written only if it has not changed since it was shown.",
+    "Shows the difference and asks for confirmation. The key is written only if it has not changed since it was shown. "
+    'This needs a history of the key. Without one, use a backup: "snapshot restore -key=KEY FILE".',
     examples=("app/port",),
 )
