@@ -1,8 +1,10 @@
 """The two forms of the client."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Final, Self, Unpack
+from weakref import WeakSet
 
 from .connection import Connection, Options
 from .elections import AsyncElection, Election
@@ -15,8 +17,8 @@ from .services import AsyncServices, Services
 class AsyncClient:
     """Client of an agent for asyncio. It connects at the first request, and event loops can share it.
 
-    `address` is `HOST:PORT`, or a URL with the scheme `http`, `https` or `unix`. Each argument defaults to Consul's environment
-    variables. Raises `ValueError` for an invalid address, and `OSError` for unusable certificates.
+    `address` is `HOST:PORT`, or a URL with the scheme `http`, `https` or `unix`. `Options` describes the other arguments.
+    Raises `ValueError` for an invalid address or timeout, and `OSError` for unusable certificates.
     """
 
     def __init__(self, address: str | None = None, **options: Unpack[Options]) -> None:
@@ -25,6 +27,7 @@ class AsyncClient:
         self.kv: Final = AsyncKeys(self._connection)
         self.services: Final = AsyncServices(self._connection)
         self.request: Final = self._connection.request
+        self._elections: WeakSet[AsyncElection] = WeakSet()
 
     async def __aenter__(self) -> Self:
         return self
@@ -33,7 +36,11 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections of this event loop. A later request opens new ones."""
+        """End the elections, watches and waits of this event loop, and close its connections. A later call opens new ones."""
+        loop = asyncio.get_running_loop()
+        await asyncio.gather(
+            *(one.stop(self._connection.timeout) for one in self._elections.copy() if one._task.get_loop() is loop)
+        )
         await self._connection.runtime.close()
 
     def lock(
@@ -42,7 +49,8 @@ class AsyncClient:
         """Hold the lock on `key` during an `async with` block. If it is lost, cancel the block and raise `LockLost`.
 
         `ttl` is the lifetime of the session in seconds. `timeout` limits the wait for the lock: None waits for ever, also for the
-        agent, and 0 tries once. Raises `TimeoutError`, `LockConflict`, `ValueError`, and `AgentError` if a retry would not help.
+        agent, and 0 tries once. Raises `TimeoutError`, `ClientClosed`, `LockConflict`, `ValueError`, and `AgentError` if a retry
+        would not help.
         """
         return SingleUse(Contender(self._connection, key, value, ttl).hold(timeout))
 
@@ -55,7 +63,8 @@ class AsyncClient:
         ttl: float = DEFAULT_TTL_SECONDS,
     ) -> AsyncElection:
         """Make this process a candidate, in a task. `work` starts with each term, and is cancelled at its end."""
-        return AsyncElection(self._connection, key, work, name, ttl)
+        self._elections.add(election := AsyncElection(self._connection, key, work, name, ttl))
+        return election
 
 
 class _Requests(Blocking[Connection]):
@@ -71,6 +80,7 @@ class Client:
         self.kv: Final = Keys(AsyncKeys(self._connection))
         self.services: Final = Services(AsyncServices(self._connection))
         self.request: Final = _Requests(self._connection).request
+        self._elections: WeakSet[Election] = WeakSet()
 
     def __enter__(self) -> Self:
         return self
@@ -79,7 +89,9 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connections of this process. A later request opens new ones."""
+        """End the elections, watches and waits of this process, and close its connections. A later call opens new ones."""
+        for election in self._elections.copy():
+            election.stop()
         run(self._connection.runtime.close())
 
     def lock(
@@ -102,7 +114,8 @@ class Client:
         self, key: str, work: Callable[[HeldLock], object] | None = None, *, name: str = "", ttl: float = DEFAULT_TTL_SECONDS
     ) -> Election:
         """Make this process a candidate, in a thread. `work` starts there with each term, and must return at its end."""
-        return Election(self._connection, key, work, name, ttl)
+        self._elections.add(election := Election(self._connection, key, work, name, ttl))
+        return election
 
 
 def require_synchronous(client: Any) -> None:

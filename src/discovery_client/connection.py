@@ -10,19 +10,22 @@ import os
 import ssl
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from json import dumps, loads
 from pathlib import Path
+from types import EllipsisType
 from typing import Any, Final, TypedDict
 from urllib.parse import quote, urlencode, urlsplit
 
 import httpcore
 
-from .runtime import Runtime
+from .errors import AgentError, AgentUnavailable, ApiError, PermissionDenied, TokenInTransition
+from .runtime import Runtime, ThreadRuntime
 
 log: Final = logging.getLogger("discovery_client")
 
-DEFAULT_TIMEOUT_SECONDS: Final = 10.0
+_DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 _IDLE_SECONDS: Final = 30.0
 _MAX_ATTEMPTS: Final = 3
 _START_SECONDS: Final = 15.0
@@ -32,34 +35,6 @@ _REPLACEMENT_SECONDS: Final = 15.0
 _NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
 
 Params = Mapping[str, str | int] | Sequence[tuple[str, str | int]]
-
-
-class AgentError(Exception):
-    """Failure of a request to the agent."""
-
-
-class AgentUnavailable(AgentError):
-    """Request without a response: the connection failed, or the time ran out. A write may have taken effect."""
-
-
-class ApiError(AgentError):
-    """Response with an error status."""
-
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(status, text)
-        self.status = status
-        self.text = text
-
-    def __str__(self) -> str:
-        return f"the agent responded with status {self.status}: {self.text}"
-
-
-class PermissionDenied(ApiError):
-    """Response with status 403: the token is unknown or lacks a permission."""
-
-
-class _TokenInTransition(PermissionDenied):
-    """Refusal of a token that is probably being replaced."""
 
 
 @dataclass(frozen=True)
@@ -76,13 +51,15 @@ class Response:
 
 
 class Options(TypedDict, total=False):
-    """Keyword arguments of a client. Each defaults to Consul's environment variables."""
+    """Keyword arguments of a client. All but `timeout` default to Consul's environment variables."""
 
     token: str | None
     token_file: str | os.PathLike[str] | None
     """File that is read for each request, so that the token can be replaced."""
     tls: ssl.SSLContext | None
     tls_server_name: str | None
+    timeout: float
+    """Seconds to wait for the agent in each request. Default: 10."""
 
 
 class Connection:
@@ -91,6 +68,10 @@ class Connection:
     def __init__(self, runtime: type[Runtime], address: str | None, options: Options) -> None:
         if unknown := options.keys() - Options.__optional_keys__:
             raise TypeError(f"unknown argument {min(unknown)!r}: expected one of {sorted(Options.__optional_keys__)}")
+        self.timeout: Final = options.get("timeout", _DEFAULT_TIMEOUT_SECONDS)
+        if not isinstance(self.timeout, int | float) or not 0 < self.timeout < math.inf:
+            raise ValueError(f"invalid timeout {self.timeout!r}: expected a number of seconds above 0")
+        self._options = options
         tls, token, token_file = options.get("tls"), options.get("token"), options.get("token_file")
         address = address or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1:8500"
         if "://" not in address:
@@ -115,11 +96,15 @@ class Connection:
         self._unknown_since: dict[str | None, float] = {}
         """Time at which the agent first called a token unknown."""
         self._failed_at = -math.inf
-        self._filtered_paths: set[str] = set()
+        self._incomplete_paths: set[str] = set()
         tls = (tls or _create_tls_context()) if has_tls else None
         # Each watch occupies a connection, so a limit would let watches delay other requests.
         pool = {"ssl_context": tls, "uds": socket_path, "max_connections": None, "keepalive_expiry": _IDLE_SECONDS}
         self.runtime: Final = runtime(pool)
+
+    def copy_for_threads(self) -> "Connection":
+        """Return a connection to the same agent that needs no event loop."""
+        return Connection(ThreadRuntime, self.address, self._options)
 
     async def request(
         self,
@@ -129,13 +114,14 @@ class Connection:
         params: Params | None = None,
         json: object = None,
         data: bytes | str | None = None,
-        timeout: float | None = DEFAULT_TIMEOUT_SECONDS,
+        timeout: float | EllipsisType | None = ...,
     ) -> Response:
-        """Send one request. `path` is not URL-encoded, such as `/v1/kv/a b`. `timeout` is in seconds.
+        """Send one request. `path` is not URL-encoded, such as `/v1/kv/a b`. `timeout` replaces that of the client.
 
         A `GET` returns status 404 as a response, because a missing key has an index too. Raises `ApiError` for other error
-        statuses, and `AgentUnavailable`.
+        statuses, `AgentUnavailable`, and `ClientClosed`.
         """
+        timeout = self.timeout if isinstance(timeout, EllipsisType) else timeout
         query = list(params.items() if isinstance(params, Mapping) else params or ())
         headers = {"Host": self._url.netloc.rpartition("@")[2]}
         if json is not None:
@@ -156,14 +142,19 @@ class Connection:
         if response.status >= 300 and (method, response.status) != ("GET", 404):
             raise self._create_error(response.status, content.decode(errors="replace").strip(), token)
         self._has_succeeded = True
-        if fields.get("x-consul-results-filtered-by-acls") == "true" and path not in self._filtered_paths:
-            self._filtered_paths.add(path)
-            log.warning("the result of %s is incomplete, because the token may not read all of it", path)
+        if fields.get("x-consul-results-filtered-by-acls") == "true":
+            self.warn_once(path, "is incomplete, because the token may not read all of it")
         try:
             body = loads(content) if content and fields.get("content-type", "").startswith("application/json") else content
             return Response(response.status, int(fields.get("x-consul-index", 0)), body, fields)
         except ValueError as error:
             raise ApiError(response.status, f"invalid response: {error}") from error
+
+    def warn_once(self, path: str, text: str) -> None:
+        """Log that a token hides a part of the result of `path`."""
+        if path not in self._incomplete_paths:
+            self._incomplete_paths.add(path)
+            log.warning("the result of %s %s", path, text)
 
     async def _send(
         self, method: str, target: str, headers: dict[str, str], data: bytes | str | None, timeout: float | None
@@ -176,7 +167,8 @@ class Connection:
             "extensions": {"sni_hostname": self._tls_server_name},
         }
         try:
-            return await self.runtime.send(request, timeout)
+            async with self.runtime.limit(self.runtime.closings) if method == "GET" else nullcontext():
+                return await self.runtime.send(request, timeout)
         except _NO_RESPONSE as error:
             self._failed_at = time.monotonic()
             is_late = isinstance(error, TimeoutError | httpcore.TimeoutException)
@@ -194,7 +186,7 @@ class Connection:
         if now < self._failed_at + _START_SECONDS:
             return AgentUnavailable(f"the agent at {self.address} is starting, or the token is unknown: {text}")
         if self._token_file and self._has_succeeded and now < self._unknown_since.setdefault(token, now) + _REPLACEMENT_SECONDS:
-            return _TokenInTransition(status, text)
+            return TokenInTransition(status, text)
         return PermissionDenied(status, text)
 
     def read_token(self) -> str | None:
@@ -212,13 +204,6 @@ class Connection:
         if token and not (token.isascii() and token.isprintable()):
             raise AgentError("the token is invalid: expected one line of ASCII characters")
         return token
-
-
-def is_temporary(error: AgentError) -> bool:
-    """Return whether the same request may succeed later."""
-    if isinstance(error, AgentUnavailable | _TokenInTransition):
-        return True
-    return isinstance(error, ApiError) and (error.status == 429 or error.status >= 500)
 
 
 def read_flag(variable: str, *, default: bool) -> bool:

@@ -1,7 +1,6 @@
 """Leader election: a candidate holds a lock in the background, and contends again after each loss."""
 
 import asyncio
-import atexit
 import inspect
 import os
 import socket
@@ -9,10 +8,12 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Final, Self
 
-from .connection import AgentError, Connection, log
+from .connection import Connection, log
+from .errors import AgentError
+from .exits import call_at_exit, cancel_at_exit
 from .keys import AsyncKeys
 from .locks import Contender, HeldLock, LockConflict, LockLost
-from .runtime import AsyncioRuntime, ThreadJob, cancel_on, run
+from .runtime import AsyncioRuntime, ThreadJob, run, uncancellable
 
 _PAUSE_SECONDS: Final = 1.0
 """Pause after a term or an error, in which another candidate can take over."""
@@ -60,7 +61,7 @@ class _Candidate:
                     log.warning("%s is no longer the leader, and is a candidate again: %s", self.name, error)
             # No failure may end the election: the application might never have a leader again.
             except Exception as error:
-                if repr(error) != last_failure:
+                if repr(error) != last_failure and not self._is_stopping:
                     is_unexpected = not isinstance(error, AgentError | LockConflict)
                     log.error("election for %s failed, will retry: %s", self.key, error, exc_info=is_unexpected)
                 last_failure = repr(error)
@@ -103,11 +104,12 @@ class AsyncElection(_Candidate):
         """Return the name of the leader, or None if there is none. Raises `AgentError`."""
         return await self._read_leader()
 
-    async def stop(self) -> None:
-        """Cancel the work, release the lock, and stop being a candidate."""
-        self._is_stopping = True
-        self._task.cancel()
-        await asyncio.wait([self._task])
+    async def stop(self, timeout: float | None = None) -> None:
+        """Cancel the work, release the lock, and stop being a candidate. Wait for that, at most for `timeout` seconds."""
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._task.cancel()
+        await asyncio.wait([self._task], timeout=timeout)
 
 
 class Election(_Candidate):
@@ -122,13 +124,13 @@ class Election(_Candidate):
 
         async def lead(held: HeldLock) -> None:
             # The end of the election must not cancel the requests of the application.
-            with cancel_on(None):
+            with uncancellable():
                 if work:
                     work(held)
             held.wait()
 
         self._job = ThreadJob(self._campaign(lead))
-        atexit.register(self.stop)
+        call_at_exit(self.stop)
 
     def __enter__(self) -> Self:
         return self
@@ -140,15 +142,15 @@ class Election(_Candidate):
         """Return the name of the leader, or None if there is none. Raises `AgentError`."""
         return run(self._read_leader())
 
-    def stop(self) -> None:
-        """End the term, and stop being a candidate. Wait up to 10 seconds for the work and the release of the lock."""
+    def stop(self, timeout: float | None = _STOP_SECONDS) -> None:
+        """End the term, and stop being a candidate. Wait up to `timeout` seconds for the work and the release of the lock."""
         if os.getpid() != self._process_id:
             return
-        atexit.unregister(self.stop)
+        cancel_at_exit(self.stop)
         self._is_stopping = True
         self._job.cancel()
         if self._held:
             self._held._end("the election was stopped")
         # A candidate that waits in a blocking query has nothing to release.
         if self._contender.may_hold and threading.current_thread() is not self._job.thread:
-            self._job.thread.join(_STOP_SECONDS)
+            self._job.thread.join(timeout)

@@ -4,13 +4,18 @@ import json
 from base64 import b64decode
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar, overload
+from functools import partial
+from typing import Any, Final, TypeVar, overload
 
-from .connection import ApiError, Connection
+from .connection import Connection, Response
+from .errors import ApiError, PermissionDenied, is_temporary
 from .runtime import Blocking, blocking, blocking_iterator, run
-from .watches import ErrorHandler, read, watch
+from .watches import ErrorHandler, get_items, read, watch
 
 T = TypeVar("T")
+
+_ANY_KEY: Final = "_"
+"""Key that stands for the top folder, which cannot be read as a key."""
 
 
 @dataclass(frozen=True)
@@ -53,20 +58,19 @@ class AsyncKeys:
         return parse_entry(await read(self._connection, to_path(key), {"dc": datacenter}))
 
     async def list(self, prefix: str = "", *, datacenter: str = "") -> dict[str, Entry]:
-        """Return the entries whose keys begin with `prefix`, by their whole keys."""
-        return _parse_entries(await read(self._connection, _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}))
+        """Return the entries whose keys begin with `prefix`, by their whole keys.
+
+        Raises `PermissionDenied` if there is none and the token may not read the prefix. Logs a warning if it may hide some.
+        """
+        return _parse_entries(await self._list(prefix, datacenter))
 
     async def get_settings(self, folder: str, *, datacenter: str = "") -> dict[str, str]:
         """Return the values below `folder` as text, by their keys without the folder. Keys that end with `/` are left out.
 
         Raises `PermissionDenied` if there is none and the token may not read the folder.
         """
-        prefix = folder and folder.removesuffix("/") + "/"
-        entries = await self.list(prefix, datacenter=datacenter)
-        if prefix and not entries:
-            # A list hides the keys that the token may not read. Only the read of a single key is refused.
-            await self.get_entry(prefix, datacenter=datacenter)
-        return {key.removeprefix(prefix): entry.text for key, entry in entries.items() if not key.endswith("/")}
+        prefix = _to_folder(folder)
+        return _parse_settings(prefix, await self._list(prefix, datacenter))
 
     async def put(self, key: str, value: str | bytes, *, flags: int = 0, datacenter: str = "") -> None:
         """Create or replace a key."""
@@ -82,16 +86,54 @@ class AsyncKeys:
         await self._write("DELETE", key, b"", datacenter, **({"recurse": "true"} if recurse else {}))
 
     def watch(
-        self, key: str, *, datacenter: str = "", on_error: ErrorHandler | None = None
+        self, key: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
     ) -> AsyncGenerator[Entry | None, None]:
-        """Yield the result of `get_entry`, now and after each change. `on_error` gets each error before a retry."""
-        return watch(self._connection, to_path(key), {"dc": datacenter}, parse_entry, on_error)
+        """Yield the result of `get_entry`, now and after each change, until the client is closed.
+
+        `on_error` gets each error before a retry. Raises `TimeoutError` after `timeout` seconds without a new value.
+        """
+        return watch(self._connection, to_path(key), {"dc": datacenter}, parse_entry, on_error, timeout)
 
     def watch_prefix(
-        self, prefix: str, *, datacenter: str = "", on_error: ErrorHandler | None = None
+        self, prefix: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
     ) -> AsyncGenerator[dict[str, Entry], None]:
-        """Yield the result of `list`, now and after each change. `on_error` gets each error before a retry."""
-        return watch(self._connection, _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}, _parse_entries, on_error)
+        """Yield the result of `list`, in the same way as `watch`."""
+        path, params = _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}
+        verify = partial(self._report_hidden_keys, prefix, datacenter)
+        return watch(self._connection, path, params, _parse_entries, on_error, timeout, verify=verify)
+
+    def watch_settings(
+        self, folder: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
+    ) -> AsyncGenerator[dict[str, str], None]:
+        """Yield the result of `get_settings`, in the same way as `watch`."""
+        prefix = _to_folder(folder)
+        path, params = _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}
+        verify = partial(self._report_hidden_keys, prefix, datacenter)
+        return watch(self._connection, path, params, partial(_parse_settings, prefix), on_error, timeout, verify=verify)
+
+    async def _list(self, prefix: str, datacenter: str) -> Sequence[Any]:
+        path = _to_prefix_path(prefix)
+        response = await self._connection.request(
+            "GET", path, params={"recurse": "true"} | ({"dc": datacenter} if datacenter else {})
+        )
+        await self._report_hidden_keys(prefix, datacenter, response)
+        return get_items(path, response)
+
+    async def _report_hidden_keys(self, prefix: str, datacenter: str, response: Response) -> None:
+        """Raise `PermissionDenied` for an empty list of a prefix that the token may not read. Log a warning if it is not empty.
+
+        The agent refuses no list, and tells only requests with a token that it has left out keys. It does refuse a single key.
+        """
+        path, has_token = _to_prefix_path(prefix), bool(self._connection.read_token())
+        is_empty = not get_items(path, response)
+        if not is_empty and (has_token or response.headers.get("x-consul-default-acl-policy") != "deny"):
+            return
+        try:
+            await self.get_entry(_to_folder(prefix) or _ANY_KEY, datacenter=datacenter)
+        except PermissionDenied as error:
+            if is_empty or is_temporary(error):
+                raise
+            self._connection.warn_once(path, f"may be incomplete, because the token may not read all of it: {error.text}")
 
     async def _write(self, method: str, key: str, value: str | bytes, datacenter: str, **params: str | int) -> bool:
         if not isinstance(value, str | bytes):
@@ -124,6 +166,7 @@ class Keys(Blocking[AsyncKeys]):
     delete = blocking(AsyncKeys.delete)
     watch = blocking_iterator(AsyncKeys.watch)
     watch_prefix = blocking_iterator(AsyncKeys.watch_prefix)
+    watch_settings = blocking_iterator(AsyncKeys.watch_settings)
 
 
 def to_path(key: str) -> str:
@@ -135,6 +178,14 @@ def to_path(key: str) -> str:
 
 def _to_prefix_path(prefix: str) -> str:
     return to_path(prefix) if prefix else "/v1/kv/"
+
+
+def _to_folder(prefix: str) -> str:
+    return prefix and prefix.removesuffix("/") + "/"
+
+
+def _parse_settings(prefix: str, items: Sequence[Any]) -> dict[str, str]:
+    return {key.removeprefix(prefix): entry.text for key, entry in _parse_entries(items).items() if not key.endswith("/")}
 
 
 def parse_entry(items: Sequence[Any]) -> Entry | None:

@@ -16,9 +16,11 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from functools import partial
 from typing import Any, Final
 
-from .connection import DEFAULT_TIMEOUT_SECONDS, AgentError, ApiError, Connection, PermissionDenied, Response, is_temporary, log
+from .connection import Connection, Response, log
+from .errors import AgentError, ApiError, PermissionDenied, is_temporary
+from .exits import call_at_exit, cancel_at_exit
 from .keys import AsyncKeys, Entry, parse_entry, to_path
-from .runtime import AsyncioRuntime, cancel_on
+from .runtime import AsyncioRuntime, run, uncancellable
 from .watches import get_items
 
 DEFAULT_TTL_SECONDS: Final = 15.0
@@ -33,6 +35,8 @@ _RETRY_SECONDS: Final = 0.5
 _WAIT_SECONDS: Final = 10.0
 """Length of a contender's blocking query. It is short, because an agent that is switched off does not end the connection."""
 _MIN_REQUEST_SECONDS: Final = 1.0
+_EXIT_SECONDS: Final = 2.0
+"""Time for which an exiting process waits for a block in another thread."""
 
 
 class LockLost(Exception):
@@ -127,6 +131,8 @@ class Contender:
         """Start of the last successful request that created or renewed the session."""
         self._deadline = math.inf
         """End of the wait for the lock."""
+        self._closings = self._runtime.closings
+        self._is_finished = threading.Event()
 
     @property
     def _valid_until(self) -> float:
@@ -136,9 +142,13 @@ class Contender:
     async def hold(self, timeout: float | None, on_lost: Callable[[], object] | None = None) -> AsyncIterator[HeldLock]:
         """Hold the lock during a block. Raises as `AsyncClient.lock`."""
         process_id = os.getpid()
+        give_up: Callable[[], None] | None = None
         try:
-            held = await self._acquire(timeout)
+            async with self._runtime.limit(self._closings):
+                held = await self._acquire(timeout)
             self._deadline = math.inf
+            give_up = partial(self._give_up, held, threading.current_thread(), on_lost)
+            call_at_exit(give_up)
             if isinstance(self._runtime, AsyncioRuntime):
                 cancellation = asyncio.timeout(None)
                 try:
@@ -154,7 +164,26 @@ class Contender:
         finally:
             # A forked process that leaves the block must not release the lock of its parent.
             if self._session and os.getpid() == process_id:
-                await self._runtime.shield(self._release())
+                try:
+                    await self._runtime.shield(self._release())
+                finally:
+                    self._is_finished.set()
+                    if give_up:
+                        cancel_at_exit(give_up)
+
+    def _give_up(self, held: HeldLock, holder: threading.Thread, on_lost: Callable[[], object] | None) -> None:
+        """End a lock whose block is still open when the process exits."""
+        if held._end("the process exits") and on_lost:
+            on_lost()
+        may_run = holder.is_alive() and holder not in (threading.current_thread(), threading.main_thread())
+        if self._is_finished.wait(_EXIT_SECONDS if may_run else 0):
+            return
+        last = Contender(self._connection.copy_for_threads(), self._key, self._value, self._ttl)
+        # Without a release, the lock-delay keeps the next holder waiting while the block may still run.
+        last._session, last.may_hold = self._session, not may_run
+        if error := run(last._try_to_release()):
+            log.warning("cannot release the lock %s, it ends with its session: %s", self._key, error)
+        run(last._runtime.close())
 
     async def _acquire(self, timeout: float | None) -> HeldLock:
         end = math.inf if timeout is None else time.monotonic() + timeout
@@ -209,7 +238,7 @@ class Contender:
                 reason = str(error) or repr(error)
             if held._end(reason) and on_lost:
                 # The end of the block must not cancel the requests of the application.
-                with cancel_on(None):
+                with uncancellable():
                     on_lost()
 
         jobs = []
@@ -231,12 +260,15 @@ class Contender:
         return held._reason
 
     async def _wait_for_loss(self, _: HeldLock) -> str:
-        async with aclosing(AsyncKeys(self._connection).watch(self._key)) as entries:
-            while (entry := await anext(entries)) and entry.session == self._session:
-                pass
-        return "its session has ended, or the key was released" if entry else "the key was deleted"
+        # Closing the client ends the watch, but the lock lasts until the end of its block.
+        while True:
+            async with aclosing(AsyncKeys(self._connection).watch(self._key)) as entries:
+                async for entry in entries:
+                    if not entry or entry.session != self._session:
+                        return "its session has ended, or the key was released" if entry else "the key was deleted"
 
     async def _keep_renewing(self, held: HeldLock) -> str:
+        is_failing = False
         while True:
             await self._runtime.sleep(self._renewed_at + _RENEW_SHARE * self._ttl - time.monotonic())
             # A holder that hangs after the loss must not keep the other contenders waiting.
@@ -246,10 +278,15 @@ class Contender:
                 if not await self._renew():
                     return "its session has ended"
                 held._extend(self._valid_until)
+                if is_failing:
+                    log.warning("the session of the lock %s is renewed again", self._key)
+                is_failing = False
             except AgentError as error:
                 if not is_temporary(error):
                     raise
-                log.warning("cannot renew the session of the lock %s, will retry: %s", self._key, error)
+                if not is_failing:
+                    log.warning("cannot renew the session of the lock %s, will retry: %s", self._key, error)
+                is_failing = True
                 await self._runtime.sleep(_RETRY_SECONDS)
 
     async def _release(self) -> None:
@@ -314,13 +351,13 @@ class Contender:
         """Return the entry and the index of the response. With `index`, first wait some seconds for a change."""
         wait = max(min(_WAIT_SECONDS, self._deadline - time.monotonic()), 0.001) if index else 0
         params = {"consistent": ""} | ({"index": str(index), "wait": f"{wait:f}s"} if index else {})
-        response = await self._request("GET", self._path, wait * 17 / 16 + DEFAULT_TIMEOUT_SECONDS, params=params)
+        response = await self._request("GET", self._path, wait=wait * 17 / 16, params=params)
         return parse_entry(get_items(self._path, response)), response.index
 
-    async def _write(self, operation: str, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> bool:
+    async def _write(self, operation: str, timeout: float = math.inf) -> bool:
         params = {operation: self._session, "flags": str(_FLAGS)}
         return (await self._request("PUT", self._path, timeout, params=params, data=self._value)).body is True
 
-    async def _request(self, method: str, path: str, timeout: float = DEFAULT_TIMEOUT_SECONDS, **options: Any) -> Response:
-        timeout = min(timeout, max(self._deadline - time.monotonic(), 0) + _MIN_REQUEST_SECONDS)
+    async def _request(self, method: str, path: str, timeout: float = math.inf, wait: float = 0, **options: Any) -> Response:
+        timeout = min(timeout, wait + self._connection.timeout, max(self._deadline - time.monotonic(), 0) + _MIN_REQUEST_SECONDS)
         return await self._connection.request(method, path, timeout=timeout, **options)

@@ -1,6 +1,5 @@
 """Registration of the running process as an instance of a service."""
 
-import atexit
 import hashlib
 import ipaddress
 import json
@@ -20,7 +19,9 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from .clients import Client, require_synchronous
-from .connection import AgentError, ApiError, PermissionDenied, log, read_flag
+from .connection import log, read_flag
+from .errors import AgentError, ApiError, PermissionDenied
+from .exits import call_at_exit, cancel_at_exit
 from .services import Address
 from .signals import QUIT_SIGNAL, SignalDelay
 from .workers import WorkerGroup
@@ -103,7 +104,7 @@ class Registration:
     def __init__(self, service: Service) -> None:
         self.has_served = False
         self._service = service
-        self._request = partial(service.client.request, timeout=_REQUEST_SECONDS)
+        self._request = partial(service.client.request, timeout=min(_REQUEST_SECONDS, service.client._connection.timeout))
         self._group = WorkerGroup(_digest(f"{service.client.address} {service.instance_id}"))
         self._process_id = os.getpid()
         self._is_registered = False
@@ -116,12 +117,12 @@ class Registration:
         self._signals = SignalDelay(self._stop_requests.put)
         self._thread = threading.Thread(target=self._run, name="discovery-registration", daemon=True)
         self._thread.start()
-        atexit.register(self.close)
+        call_at_exit(self.close)
 
     def close(self) -> None:
         """End the registration without draining, because the server has stopped. Block until that is done."""
         if os.getpid() == self._process_id:
-            atexit.unregister(self.close)
+            cancel_at_exit(self.close)
             self._stop_requests.put(_EXIT)
             self._thread.join()
 
@@ -289,5 +290,9 @@ def _find_own_address(client: Client) -> str:
 def _read_node_address(client: Client) -> str:
     """Return the address that callers get for an instance without one. Return loopback if the token may not read it."""
     with suppress(PermissionDenied):
-        return str(client.request("GET", "/v1/agent/self", timeout=_REQUEST_SECONDS).body["Member"]["Addr"])
+        return str(
+            client.request("GET", "/v1/agent/self", timeout=min(_REQUEST_SECONDS, client._connection.timeout)).body["Member"][
+                "Addr"
+            ]
+        )
     return "127.0.0.1"

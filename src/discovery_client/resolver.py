@@ -15,7 +15,8 @@ from itertools import accumulate
 from typing import Final
 
 from .clients import Client, require_synchronous
-from .connection import AgentError, log
+from .connection import log
+from .errors import AgentError
 from .runtime import ThreadJob
 from .services import Instance, NoInstance, describe_missing
 
@@ -70,7 +71,7 @@ class Resolver:
         return Attempts(service, method, host, port)
 
     def close(self) -> None:
-        """End all watches after their present query. A later request starts one again. A process can exit without this call."""
+        """End all watches. A later request starts one again. A process can exit without this call."""
         with self._get_mutex():
             for service in self._services.values():
                 service.process_id = None
@@ -81,7 +82,7 @@ class Resolver:
     def _run(self, host: str, service: "_Service", match: re.Match[str]) -> None:
         timeout_at = time.monotonic() + self._timeout
         try:
-            # The watch has a thread of its own, because a blocking query cannot be interrupted.
+            # The watch has a thread of its own, so that this one can keep the time limits.
             watching = ThreadJob(service.watch(self._client, **match.groupdict("")))
             while service.process_id and watching.thread.is_alive():
                 time.sleep(min(_IDLE_CHECK_SECONDS, self._idle_seconds, self._timeout or _IDLE_CHECK_SECONDS))

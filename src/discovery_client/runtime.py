@@ -2,24 +2,41 @@
 
 All logic is written once, as coroutines that wait only through a runtime. `AsyncioRuntime` suspends them. `ThreadRuntime` blocks
 instead, so its coroutines finish in one step, without an event loop. That also suits gevent, signal handlers and forks.
+
+A wait notes the number of `closings` when it is created, and runs inside `limit`. So `close` ends the waits that exist, and the
+client stays usable.
 """
 
 import asyncio
+import math
 import os
+import ssl
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary
 
 import httpcore
+
+from .errors import ClientClosed
 
 T = TypeVar("T")
 Owner = TypeVar("Owner")
 P = ParamSpec("P")
 Work = Coroutine[Any, Any, None]
+
+_CLOSED: Final = "the client was closed"
+_CHECK_SECONDS: Final = 0.2
+"""Interval at which a waiting thread checks whether it must stop. Closing a socket does not wake the thread that reads it."""
+
+
+class LimitReached(Exception):
+    """End of the time of a `limit`. It is no `TimeoutError`, which would look like a failure of the agent."""
 
 
 class AsyncioRuntime:
@@ -28,6 +45,9 @@ class AsyncioRuntime:
     def __init__(self, options: dict[str, Any]) -> None:
         self._options = options
         self._pools: dict[tuple[int, asyncio.AbstractEventLoop], httpcore.AsyncConnectionPool] = {}
+        self.closings = 0
+        self._last_closings: WeakKeyDictionary[asyncio.AbstractEventLoop, int] = WeakKeyDictionary()
+        self._limits: dict[asyncio.Timeout, asyncio.AbstractEventLoop] = {}
 
     async def send(self, request: dict[str, Any], timeout: float | None) -> httpcore.Response:
         key = (os.getpid(), asyncio.get_running_loop())
@@ -35,12 +55,46 @@ class AsyncioRuntime:
             for old in [old for old in self._pools.copy() if old[1].is_closed()]:
                 self._pools.pop(old, None)
             pool = self._pools[key] = httpcore.AsyncConnectionPool(**self._options)
-        async with asyncio.timeout(timeout):
-            return await pool.request(**request)
+        try:
+            async with asyncio.timeout(timeout):
+                return await pool.request(**request)
+        finally:
+            if self._pools.get(key) is not pool:
+                await self._close_idle(pool)
 
     async def close(self) -> None:
-        if pool := self._pools.pop((os.getpid(), asyncio.get_running_loop()), None):
-            await pool.aclose()
+        """End the waits of this event loop. Close each of its connections as soon as it is unused."""
+        loop = asyncio.get_running_loop()
+        self.closings = self._last_closings[loop] = self.closings + 1
+        for limit, owner in self._limits.copy().items():
+            if owner is loop and not limit.expired():
+                limit.reschedule(0)
+        if pool := self._pools.pop((os.getpid(), loop), None):
+            await self._close_idle(pool)
+
+    @staticmethod
+    async def _close_idle(pool: httpcore.AsyncConnectionPool) -> None:
+        for connection in pool.connections:
+            if connection.is_idle():
+                await connection.aclose()
+
+    @asynccontextmanager
+    async def limit(self, closings: int, deadline: float = math.inf) -> AsyncIterator[None]:
+        """End the block with `ClientClosed` after a further closing, and with `LimitReached` at `deadline`."""
+        loop = asyncio.get_running_loop()
+        limit = asyncio.timeout(None if deadline == math.inf else deadline - time.monotonic())
+        if self._last_closings.get(loop, 0) > closings:
+            raise ClientClosed(_CLOSED)
+        try:
+            async with limit:
+                self._limits[limit] = loop
+                yield
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise (ClientClosed(_CLOSED) if self._last_closings.get(loop, 0) > closings else LimitReached()) from None
+        finally:
+            self._limits.pop(limit, None)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -65,63 +119,151 @@ class ThreadRuntime:
     """Threads, and one connection pool for each process. `options` are those of the pools."""
 
     def __init__(self, options: dict[str, Any]) -> None:
-        self._options = options
+        self._options = options | {"network_backend": _Backend()}
         self._pools: dict[int, httpcore.ConnectionPool] = {}
+        self.closings = 0
 
     async def send(self, request: dict[str, Any], timeout: float | None) -> httpcore.Response:
         pool = self._pools.get(os.getpid()) or self._pools.setdefault(os.getpid(), httpcore.ConnectionPool(**self._options))
         request["extensions"]["timeout"] = dict.fromkeys(("connect", "write", "read"), timeout)
-        await self.sleep(0)
+        _check()
         try:
-            return pool.request(**request)
+            # A write is completed, so that the request that undoes it cannot overtake it.
+            with _use_checks(_checks.get() if request["method"] == "GET" else ()):
+                return pool.request(**request)
         finally:
-            await self.sleep(0)
+            if self._pools.get(os.getpid()) is not pool:
+                self._close_idle(pool)
 
     async def close(self) -> None:
+        """End the waits of this process. Close each of its connections as soon as it is unused."""
+        self.closings += 1
         if pool := self._pools.pop(os.getpid(), None):
-            pool.close()
+            self._close_idle(pool)
+
+    @staticmethod
+    def _close_idle(pool: httpcore.ConnectionPool) -> None:
+        for connection in pool.connections:
+            if connection.is_idle():
+                connection.close()
+
+    @asynccontextmanager
+    async def limit(self, closings: int, deadline: float = math.inf) -> AsyncIterator[None]:
+        """End the block with `ClientClosed` after a further closing, and with `LimitReached` at `deadline`."""
+
+        def check() -> None:
+            if self.closings > closings:
+                raise ClientClosed(_CLOSED)
+            if time.monotonic() >= deadline:
+                raise LimitReached
+
+        with _use_checks((*_checks.get(), check)):
+            check()
+            yield
 
     async def sleep(self, seconds: float) -> None:
-        if (_cancellation.get() or threading.Event()).wait(max(seconds, 0)):
-            raise asyncio.CancelledError
+        _sleep(seconds)
 
     def start(self, work: Work) -> "ThreadJob":
         return ThreadJob(work)
 
     async def shield(self, work: Work) -> None:
         """Complete `work` even if the caller is cancelled."""
-        with cancel_on(None):
+        with uncancellable():
             await work
 
 
 Runtime = AsyncioRuntime | ThreadRuntime
-_cancellation: Final[ContextVar[threading.Event | None]] = ContextVar("cancellation", default=None)
+_checks: Final[ContextVar[tuple[Callable[[], None], ...]]] = ContextVar("checks", default=())
+"""Functions that raise an exception if the waits of a `ThreadRuntime` must end."""
 
 
 @contextmanager
-def cancel_on(event: threading.Event | None) -> Iterator[None]:
-    """Choose the event that cancels the waits of a `ThreadRuntime` in this block. None: they cannot be cancelled."""
-    previous = _cancellation.set(event)
+def _use_checks(checks: tuple[Callable[[], None], ...]) -> Iterator[None]:
+    previous = _checks.set(checks)
     try:
         yield
     finally:
-        _cancellation.reset(previous)
+        _checks.reset(previous)
+
+
+def uncancellable() -> AbstractContextManager[None]:
+    """Let the waits of a `ThreadRuntime` in this block continue if its job is cancelled."""
+    return _use_checks(())
+
+
+def _check() -> None:
+    for check in _checks.get():
+        check()
+
+
+def _split_wait(seconds: float | None) -> Iterator[float]:
+    """Yield the lengths of short waits that last `seconds` together. Raises the exceptions of the checks."""
+    end = math.inf if seconds is None else time.monotonic() + seconds
+    _check()
+    while (remaining := end - time.monotonic()) > 0:
+        yield min(remaining, _CHECK_SECONDS)
+        _check()
+
+
+def _sleep(seconds: float) -> None:
+    for step in _split_wait(seconds):
+        time.sleep(step)
+
+
+class _Stream(httpcore.NetworkStream):
+    """Connection whose reads can be ended."""
+
+    def __init__(self, inner: httpcore.NetworkStream) -> None:
+        self._inner = inner
+
+    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
+        for step in _split_wait(timeout):
+            with suppress(httpcore.ReadTimeout):
+                return self._inner.read(max_bytes, step)
+        raise httpcore.ReadTimeout
+
+    def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        self._inner.write(buffer, timeout)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def start_tls(
+        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
+    ) -> "_Stream":
+        return _Stream(self._inner.start_tls(ssl_context, server_hostname, timeout))
+
+    def get_extra_info(self, info: str) -> Any:
+        return self._inner.get_extra_info(info)
+
+
+class _Backend(httpcore.SyncBackend):
+    def connect_tcp(self, *args: Any, **kwargs: Any) -> _Stream:
+        return _Stream(super().connect_tcp(*args, **kwargs))
+
+    def connect_unix_socket(self, *args: Any, **kwargs: Any) -> _Stream:
+        return _Stream(super().connect_unix_socket(*args, **kwargs))
 
 
 class ThreadJob:
     """Coroutine in a thread, which does not delay the exit of the process."""
 
     def __init__(self, work: Work) -> None:
-        self._cancelled = threading.Event()
+        self._is_cancelled = False
         self.thread: Final = threading.Thread(target=self._run, args=(work,), name="discovery-client", daemon=True)
         self.thread.start()
 
     def cancel(self) -> None:
-        """Raise `asyncio.CancelledError` in the coroutine. It first completes its present request."""
-        self._cancelled.set()
+        """Raise `asyncio.CancelledError` in the coroutine. It first completes a write that it has begun."""
+        self._is_cancelled = True
+
+    def _check(self) -> None:
+        if self._is_cancelled:
+            raise asyncio.CancelledError
 
     def _run(self, work: Work) -> None:
-        with cancel_on(self._cancelled), suppress(asyncio.CancelledError):
+        with _use_checks((self._check,)), suppress(asyncio.CancelledError):
             run(work)
 
 
@@ -157,15 +299,17 @@ def blocking_iterator(
 ) -> Callable[Concatenate[Blocking[Owner], P], Generator[T, None, None]]:
     """Return the synchronous form of a method that returns an asynchronous generator."""
 
-    @wraps(method)
-    def call(self: Blocking[Owner], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
-        values = method(self._inner, *args, **kwargs)
+    def iterate(values: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         try:
             with suppress(StopAsyncIteration):
                 while True:
                     yield run(values.__anext__())
         finally:
             run(values.aclose())
+
+    @wraps(method)
+    def call(self: Blocking[Owner], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+        return iterate(method(self._inner, *args, **kwargs))
 
     return call
 

@@ -64,11 +64,19 @@ class AsyncServices:
         return Address(chosen.address, chosen.port)
 
     def watch(
-        self, name: str, *, tag: str = "", datacenter: str = "", on_error: ErrorHandler | None = None
+        self,
+        name: str,
+        *,
+        tag: str = "",
+        datacenter: str = "",
+        on_error: ErrorHandler | None = None,
+        timeout: float | None = None,
     ) -> AsyncGenerator[list[Instance], None]:
-        """Yield the healthy instances, now and after each change. `on_error` gets each error before a retry."""
+        """Yield the healthy instances, now and after each change. The arguments are as in `AsyncKeys.watch`."""
         params = {"tag": tag, "dc": datacenter}
-        return watch(self._connection, f"/v1/health/service/{name}", params, _parse_instances, on_error, may_start_stale=True)
+        return watch(
+            self._connection, f"/v1/health/service/{name}", params, _parse_instances, on_error, timeout, may_start_stale=True
+        )
 
 
 class Services(Blocking[AsyncServices]):

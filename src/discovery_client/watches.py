@@ -6,19 +6,23 @@ While the agent is unavailable or responds with status 429 or 5xx, the watch tri
 Source: Consul documentation, "Blocking Queries".
 """
 
+import math
 import random
 import time
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
 from copy import copy
 from typing import Any, Final, TypeVar
 
-from .connection import DEFAULT_TIMEOUT_SECONDS, AgentError, ApiError, Connection, Response, is_temporary, log
+from .connection import Connection, Response, log
+from .errors import AgentError, ApiError, ClientClosed, is_temporary
+from .runtime import LimitReached
 
 T = TypeVar("T")
 ErrorHandler = Callable[[AgentError], object]
 
 _WAIT_SECONDS: Final = 60
-_TIMEOUT_SECONDS: Final = _WAIT_SECONDS * 17 / 16 + DEFAULT_TIMEOUT_SECONDS
+_LONGEST_WAIT_SECONDS: Final = _WAIT_SECONDS * 17 / 16
 """The agent adds up to a sixteenth to the wait."""
 _MIN_PAUSE_SECONDS: Final = 0.1
 _MAX_PAUSE_SECONDS: Final = 3.0
@@ -38,60 +42,83 @@ def get_items(path: str, response: Response) -> list[Any]:
     return [] if response.status == 404 else response.body or []
 
 
-async def watch(
+def watch(
     connection: Connection,
     path: str,
     params: Mapping[str, str],
     parse: Callable[[list[Any]], T],
     on_error: ErrorHandler | None,
+    timeout: float | None,
     *,
     may_start_stale: bool = False,
+    verify: Callable[[Response], Awaitable[None]] | None = None,
 ) -> AsyncGenerator[T, None]:
-    """Yield each different result of `parse`. With `may_start_stale`, the first one may come from a server without a leader.
+    """Yield each different result of `parse`, until the client is closed. `verify` can refuse a response with an `AgentError`.
 
-    Raises `AgentError` if a retry would not help.
+    With `may_start_stale`, the first result may come from a server without a leader. Raises `TimeoutError` after `timeout`
+    seconds without a new result, and `AgentError` if a retry would not help.
     """
-    index, is_failing, pause = 0, False, _MIN_PAUSE_SECONDS
-    last: tuple[T] | None = None
-    tries_stale = False
-    while True:
-        query = {name: value for name, value in params.items() if value}
-        if index:
-            query |= {"index": str(index), "wait": f"{_WAIT_SECONDS}s"}
-        elif tries_stale:
-            query["stale"] = ""
-        started_at = time.monotonic()
-        try:
-            response = await connection.request(
-                "GET", path, params=query, timeout=_TIMEOUT_SECONDS if index else DEFAULT_TIMEOUT_SECONDS
-            )
-        except AgentError as error:
-            if not is_temporary(error):
-                raise
-            if not is_failing:
-                log.warning("watch of %s failed, will retry: %s", path, error)
-            if on_error:
-                on_error(error)
-            # An agent that has restarted may have other data under the same index or a lower one.
-            index, is_failing, tries_stale = 0, True, may_start_stale and last is None
-            await connection.runtime.sleep(pause * random.uniform(0.5, 1))
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
-            continue
-        items = get_items(path, response)
-        if tries_stale:
-            tries_stale = False
-            # A server that has just started may not have loaded its data yet.
-            if not items:
+    runtime = connection.runtime
+    closings = runtime.closings
+
+    async def follow() -> AsyncGenerator[T, None]:
+        index, is_failing, pause = 0, False, _MIN_PAUSE_SECONDS
+        last: tuple[T] | None = None
+        tries_stale = False
+        while True:
+            query = {name: value for name, value in params.items() if value}
+            if index:
+                query |= {"index": str(index), "wait": f"{_WAIT_SECONDS}s"}
+            elif tries_stale:
+                query["stale"] = ""
+            started_at = time.monotonic()
+            try:
+                response = await connection.request(
+                    "GET", path, params=query, timeout=connection.timeout + (_LONGEST_WAIT_SECONDS if index else 0)
+                )
+                if verify:
+                    await verify(response)
+            except AgentError as error:
+                if not is_temporary(error):
+                    raise
+                if not is_failing:
+                    log.warning("watch of %s failed, will retry: %s", path, error)
+                if on_error:
+                    on_error(error)
+                # An agent that has restarted may have other data under the same index or a lower one.
+                index, is_failing, tries_stale = 0, True, may_start_stale and last is None
+                await runtime.sleep(pause * random.uniform(0.5, 1))
+                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
                 continue
-        if is_failing:
-            log.warning("watch of %s works again", path)
-        is_failing, pause = False, _MIN_PAUSE_SECONDS
-        value = parse(items)
-        if last != (value,):
-            last = (value,)
-            # The consumer gets its own copy, because it may change it.
-            yield copy(value)
-        if response.index <= index:
-            # Without this pause, an agent that does not block would get requests as fast as it can answer.
-            await connection.runtime.sleep(started_at + _MIN_PAUSE_SECONDS - time.monotonic())
-        index = 0 if 0 < response.index < index else max(response.index, 1)
+            items = get_items(path, response)
+            if tries_stale:
+                tries_stale = False
+                # A server that has just started may not have loaded its data yet.
+                if not items:
+                    continue
+            if is_failing:
+                log.warning("watch of %s works again", path)
+            is_failing, pause = False, _MIN_PAUSE_SECONDS
+            value = parse(items)
+            if last != (value,):
+                last = (value,)
+                # The consumer gets its own copy, because it may change it.
+                yield copy(value)
+            if response.index <= index:
+                # Without this pause, an agent that does not block would get requests as fast as it can answer.
+                await runtime.sleep(started_at + _MIN_PAUSE_SECONDS - time.monotonic())
+            index = 0 if 0 < response.index < index else max(response.index, 1)
+
+    async def follow_within_limits() -> AsyncGenerator[T, None]:
+        async with aclosing(follow()) as values:
+            while True:
+                try:
+                    async with runtime.limit(closings, math.inf if timeout is None else time.monotonic() + timeout):
+                        value = await anext(values)
+                except ClientClosed:
+                    return
+                except LimitReached:
+                    raise TimeoutError(f"the watch of {path} got no new value within {timeout} s") from None
+                yield value
+
+    return follow_within_limits()

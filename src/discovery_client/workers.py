@@ -41,9 +41,11 @@ class WorkerGroup:
         if os.fstat(self._file).st_uid != os.geteuid():
             os.close(self._file)
             raise PermissionError(f"{path} belongs to a different user: remove it, or set TMPDIR")
-        # Uvicorn starts its workers with `multiprocessing`. Gunicorn's master loads the application outside `gunicorn.workers`.
+        # Uvicorn spawns its workers with `multiprocessing`. A forked child is not known to be replaced.
+        is_spawned = multiprocessing.parent_process() and multiprocessing.get_start_method(allow_none=True) != "fork"
+        # Gunicorn's master loads the application outside `gunicorn.workers`.
         modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-        is_worker = multiprocessing.parent_process() or any(module.startswith("gunicorn.workers.") for module in modules)
+        is_worker = is_spawned or any(module.startswith("gunicorn.workers.") for module in modules)
         self._supervisor_id = os.getppid() if is_worker else None
 
     def join(self) -> None:

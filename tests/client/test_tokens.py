@@ -38,13 +38,13 @@ def token(server: Server, name: str, tmp_path: Path) -> TokenFile:
     return TokenFile(server, name, tmp_path)
 
 
-def before_blocking_query(client: Client | AsyncClient, action: Callable[[], object]) -> list[bool]:
+def before_blocking_query(client: Client | AsyncClient, action: Callable[[], object], mark: bytes = b"index=") -> list[bool]:
     """Run `action` when the first blocking query has got its token. Return a list that then gets an item."""
     runtime, calls = client._connection.runtime, list[bool]()
     send, pending = runtime.send, [action]
 
     async def send_late(request: dict[str, Any], timeout: float | None) -> Any:
-        if b"index=" in request["url"].target and pending:
+        if mark in request["url"].target and pending:
             pending.pop()()
             calls.append(True)
         return await send(request, timeout)
