@@ -58,14 +58,14 @@ def test_status_orders_by_impact_and_names_each_cause_once(cluster: Cluster) -> 
     assert result.code == 2
     lines = [re.sub(r"\d+ (s|min|h|d) ", "AGE ", " ".join(line.split())) for line in result.out.splitlines()]
     assert [lines[0], *lines[3:]] == [
-        "payments is down. 2 services are degraded. 1 node has failed.",
+        "payments is down. 2 services are degraded. 1 node has a critical check.",
         "Service Status Healthy Since Reason",
         r"payments down 0 of 3 AGE payments on n1: refused\x1b[2J",
         'cart degraded 1 of 3 AGE cart on n3: check "cart"',
         "api degraded 2 of 3 AGE node n2: 98% used",
         "mail warning 1 of 1 AGE mail on n1: queue is long",
         "",
-        "Failed node Since Affects Reason",
+        "Node Since Affects Reason",
         "n2 AGE payments, cart and api 98% used",
     ]
 
@@ -76,6 +76,7 @@ def test_status_is_never_well_after_servers_have_failed(cluster: Cluster) -> Non
     until(lambda: f"Healthy servers: 2 of 3 (not {first.name})" in status(client).out, "the unhealthy server")
     assert status(client).code == 3
     until(lambda: read_report(client)["FailedNodes"], "the failed node")
+    assert "1 node has failed." in status(client).out
     leader = cluster.leader()
     second.kill()
     assert [status(agent).code for agent in (leader, client)] == [1, 1]

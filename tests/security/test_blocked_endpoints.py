@@ -76,6 +76,7 @@ def closed(server: Agent, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         "GET /v1/internal/ui/kv-se%61rch?q=a",
         "GET /v1/internal/ui/locks",
         "GET /v1/internal/ui/changes",
+        "GET /v1/internal/ui/dns-status/kept",
         "GET /v1/internal/ui/service-health",
         "GET /v1/events/stream",
         "GET /v1/health/services",

@@ -14,6 +14,7 @@ FEATURE: Final = Feature(
         "/v1/internal/ui/service-health",
         "/v1/internal/ui/node-health",
         "/v1/internal/ui/changes",
+        "/v1/internal/ui/dns-status/",
         "/v1/internal/ui/kv-search",
         "/v1/internal/ui/locks",
         "/v1/internal/ui/permissions",

@@ -1,21 +1,26 @@
-"""`status`: the first page of the web interface in a terminal. The servers rate the services, also if no agent serves pages."""
+"""`status`: the first page of the web interface in a terminal. The servers rate the services, also if no agent serves pages.
+
+With a name, it prints the agent's explanation of why that service is or is not in DNS.
+"""
 
 import json
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
+from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
 from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
-from discovery.model.records import SERF_CHECK_ID
+from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID
 
 from .schema import DEGRADED, DOWN
 
@@ -37,22 +42,60 @@ _AGE_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 
 def _show_status(args: Arguments) -> int:
     client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS)
+    if len(args.positional) > 1:
+        raise CommandError(f"Too many arguments (expected 0 or 1, got {len(args.positional)})")
+    if "" in args.positional:
+        raise CommandError("The name of the service is empty")
+    read = partial(_read_dns_report, client, args.positional[0]) if args.positional else partial(_read_report, client)
+    format_report = _format_dns_report if args.positional else _format_report
     if args.flag("watch"):
-        _watch(client, args)
-    report = _read_report(client)
-    print_result(args, _format_report(report), report)
+        _watch(args, read, format_report)
+    report = read()
+    print_result(args, format_report(report), report)
     return _EXIT_CODES[report["Status"]]
 
 
-def _watch(client: Client, args: Arguments) -> NoReturn:
+def _watch(args: Arguments, read: Callable[[], _Json], format_report: Callable[[_Json], str]) -> NoReturn:
     """Print each different report. A blocking query would not notice the loss of the leader."""
     previous = None
     while True:
-        report = _read_report(client)
+        report = read()
         if report != previous:
-            print(json.dumps(report) if is_json(args) else f"{time.strftime('%H:%M:%S')} {_format_report(report)}\n", flush=True)
+            print(json.dumps(report) if is_json(args) else f"{time.strftime('%H:%M:%S')} {format_report(report)}\n", flush=True)
         previous = report
         time.sleep(_WATCH_SECONDS)
+
+
+# --- One service ---
+
+
+def _read_dns_report(client: Client, name: str) -> _Json:
+    """Return the document of `-format=json`. Without an answer from the agent, it has only `Status` and `Summary`."""
+    try:
+        reply: _Json = client.get(f"/v1/internal/ui/dns-status/{name}").json()
+    except RequestError as error:
+        is_old = isinstance(error, StatusError) and error.status == 404
+        reason = "The agent must be a release of discovery after 0.3." if is_old else _describe_failure(error)
+        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
+    if reply["Returned"]:
+        instances = f"{reply['Returned']} of {_count(reply['Instances'], 'instance', 'instances')}"
+        return {"Status": _WELL, "Summary": f"{name} is in DNS as {reply['DNSName']}, with {instances}.", **reply}
+    first = reply["Obstacles"][0]
+    summary = f"{name} is not in DNS, because {first['Reason']}: {first['NextStep']}."
+    if reply["IsPartial"]:
+        return {"Status": _UNKNOWN, "Summary": f"As far as your token may see, {summary}", **reply}
+    return {"Status": DOWN, "Summary": summary, **reply}
+
+
+def _format_dns_report(report: _Json) -> str:
+    obstacles = report.get("Obstacles", [])
+    further = obstacles if report["Status"] == _WELL else [each for each in obstacles if each != obstacles[0]]
+    lines = [f"Left out: {each['Reason']}: {each['NextStep']}." for each in further]
+    if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
+        lines.append(f"Left out: {_count(unlisted, 'further instance', 'further instances')}.")
+    lines += [f"Not examined: {each}" for each in report.get("NotExamined", [])]
+    headline = colourize(escape_unprintable(report["Summary"]), _COLOURS[report["Status"]], sys.stdout)
+    return "\n".join([headline, *map(escape_unprintable, lines)])
 
 
 # --- Report ---
@@ -149,7 +192,7 @@ def _rank_service(service: _Json) -> tuple[int, float]:
 
 
 def _describe_nodes(checks: list[_Json], services: list[_Json]) -> list[_Json]:
-    """Return the failed nodes, first those that affect most services."""
+    """Return the nodes that have failed or have a critical check, first those that affect most services."""
     affected: dict[str, list[str]] = {}
     for service in services:
         for node in service["OnFailedNodes"]:
@@ -180,7 +223,7 @@ def _format_report(report: _Json) -> str:
     if services:
         parts.append(_format_rows(("Service", "Status", "Healthy", "Since", "Reason"), *services))
     if nodes:
-        parts.append(_format_rows(("Failed node", "Since", "Affects", "Reason"), *nodes))
+        parts.append(_format_rows(("Node", "Since", "Affects", "Reason"), *nodes))
     if proxies := [(each["Name"], str(each["Instances"]), each["Reason"]) for each in report["ClosedProxies"]]:
         parts.append(_format_rows(("Closed proxy", "Instances", "Reason"), *proxies))
     return "\n\n".join(parts)
@@ -200,8 +243,11 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield f"{_format_names(closed)} {'refuses' if len(closed) == 1 else 'refuse'} all traffic."
     if degraded:
         yield f"{_count(len(degraded), 'service is', 'services are')} degraded."
-    if report["FailedNodes"]:
-        yield f"{_count(len(report['FailedNodes']), 'node has', 'nodes have')} failed."
+    failed = sum(each["Check"]["CheckID"] in (SERF_CHECK_ID, PING_CHECK_ID) for each in report["FailedNodes"])
+    if failed:
+        yield f"{_count(failed, 'node has', 'nodes have')} failed."
+    if others := len(report["FailedNodes"]) - failed:
+        yield f"{_count(others, 'node has', 'nodes have')} a critical check."
     if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
@@ -252,7 +298,7 @@ def _count(number: int, one: str, many: str) -> str:
 
 
 STATUS: Final = Action(
-    "status [options]",
+    "status [options] [NAME]",
     "Shows what is down, since when, and why",
     _show_status,
     (
@@ -262,6 +308,9 @@ STATUS: Final = Action(
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy refuses all traffic, 3 if a service is degraded or a node or server has failed, and otherwise 0. It is 1 "
-    "if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes.",
+    "down or a proxy refuses all traffic, 3 if a service is degraded or a node or server is unhealthy, and otherwise 0. It is 1 "
+    "if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
+    "With the NAME of a service, the command says why that service is not in the DNS of the agent, and what to do. The exit "
+    "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown.",
+    examples=("", "web"),
 )

@@ -10,7 +10,7 @@ from discovery.features.ui.schema import (
     KVS_LOCKS,
     KVS_SEARCH,
 )
-from discovery.http.endpoints.access import anyone, server_decides
+from discovery.http.endpoints.access import anyone, on_service_name, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import RequestContext
@@ -22,6 +22,7 @@ from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
 
 from . import schema as ui
+from .dns_status import DnsStatus, Examination
 from .serving import serve
 
 _DEFAULT_LIMIT: Final = 100
@@ -149,6 +150,11 @@ async def list_servers(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(ui.INTERNAL_SERVER_REPORTS, request))
 
 
+@documented("Explains why a service is or is not in the DNS of the agent.", subpath="{service}", params=COMMON, reply=DnsStatus)
+async def read_dns_status(context: RequestContext) -> Reply:
+    return context.json_reply(await Examination(context, context.require_subpath("Missing service name")).run())
+
+
 def _parse_limit(context: RequestContext) -> int:
     limit = _parse_number(context, "limit", _DEFAULT_LIMIT)
     if not 0 < limit <= ui.MAX_RESULTS:
@@ -168,6 +174,12 @@ ROUTES: Final = without_namespaces(
     Route("/v1/internal/ui/service-health", {"GET": list_service_health}, server_decides, originals=CATALOG_READS),
     Route("/v1/internal/ui/node-health", {"GET": list_node_health}, server_decides, originals=CATALOG_READS),
     Route("/v1/internal/ui/changes", {"GET": list_changes}, server_decides, originals=("/v1/kv/", *CATALOG_READS)),
+    Route(
+        "/v1/internal/ui/dns-status/",
+        {"GET": read_dns_status},
+        on_service_name,
+        originals=("/v1/health/service/", "/v1/agent/services", "/v1/agent/checks"),
+    ),
     Route("/v1/internal/ui/kv-search", {"GET": search_keys}, server_decides, originals=("/v1/kv/",)),
     Route(
         "/v1/internal/ui/locks",
