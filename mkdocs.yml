@@ -97,6 +97,7 @@ nav:
           - security.md
           - limits.md
           - certificates.md
+          - credentials.md
           - access-control.md
           - single-sign-on.md
       - Maintain:

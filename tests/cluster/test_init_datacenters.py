@@ -131,6 +131,43 @@ def test_commands_of_the_operator_work_without_the_first_servers(tmp_path: Path,
     assert run("members", variables=variables | {"CONSUL_HTTP_ADDR": f"https://{stopped}:8501"}).code == 1
 
 
+def read_tokens(folder: Path, client: str, secondary: str) -> dict[str, str]:
+    keys = {client: "agent", secondary: "replication"}
+    own = {host: read_setting(folder / host / "secrets.hcl", key) for host, key in keys.items()}
+    return json.loads((folder / "cluster.json").read_text())["tokens"] | own
+
+
+def test_valid_and_deleted_tokens_are_replaced_in_all_datacenters(tmp_path: Path, start: Start) -> None:
+    first, second, web = (fresh_address() for _ in range(3))
+    init(tmp_path, first)
+    server = start("s1", first)
+    init(tmp_path, "-dc=dc2", f"-client=web={web}", second)
+    old = read_tokens(tmp_path, web, second)
+    former = {name: call(server, "GET", "acl/token/self", token=secret)[1] for name, secret in old.items()}
+    for name in ("dns", web):
+        assert succeeds(server, "DELETE", f"acl/token/{former[name]['AccessorID']}", old["management"])
+
+    result = init(tmp_path, *(f"-replace-token={name}" for name in old))
+    assert result["OldAccessors"] == [former[name]["AccessorID"] for name in ("management", "agent", "metrics", second)]
+    assert succeeds(server, "GET", "acl/token/self", old["agent"])
+    texts = "".join(path.read_text(errors="replace") for path in tmp_path.glob("*/*.*") if path.suffix in (".hcl", ".token"))
+    for name, secret in read_tokens(tmp_path, web, second).items():
+        assert old[name] not in texts
+        token = call(server, "GET", "acl/token/self", token=secret)[1]
+        for links in ("Policies", "NodeIdentities"):
+            assert token.get(links) == former[name].get(links)
+
+
+def test_failed_replacement_changes_no_file(tmp_path: Path) -> None:
+    init(tmp_path, fresh_address())
+    files = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    for name, text in (("dsn", "expected management, agent, dns, metrics"), ("dns", "no file was changed")):
+        result = run("init", "-replace-token=client", f"-replace-token={name}", folder=tmp_path)
+        assert result.code == 1
+        assert text in result.err
+    assert {path: path.read_bytes() for path in files} == files
+
+
 def test_one_command_adds_a_datacenter_with_replication(tmp_path: Path, start: Start) -> None:
     first, second, web = (fresh_address() for _ in range(3))
     init(tmp_path, first)

@@ -16,12 +16,15 @@ from tests.transport.peers import find
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
+CREDENTIALS_PAGE = DOCS / "credentials.md"
 DATACENTERS_PAGE = DOCS / "datacenters.md"
 CONTINUATIONS = {
     "Open the web interface": [("ui.md", "Open it over HTTPS")],
     "Collect metrics": [("monitoring.md", "Prometheus and Grafana")],
     "Save a backup": [("backups.md", "Fetch a scheduled backup")],
-    "Renew the certificates": [("certificates.md", "Renew"), ("certificates.md", "Change the authority")],
+    "Renew the certificates": [
+        ("credentials.md", each) for each in ("Before you start", "Renew certificates", "Change the authority")
+    ],
 }
 """Sections of other pages that run on the cluster of `CLUSTER_PAGE`, by the heading there that links to them."""
 

@@ -17,7 +17,7 @@ from .test_running_a_cluster import prepare_machines
 
 pytestmark = [pytest.mark.long, needs_namespaces]
 
-SET_UP = """
+SERVERS = """
 discovery() { ./program "$@"; }
 install_agent() {
   ssh "root@$1" 'useradd --system --user-group discovery && install -d -m 750 -g discovery /etc/discovery'
@@ -26,6 +26,8 @@ install_agent() {
 }
 servers="10.77.0.1 10.77.0.2 10.77.0.3"
 for host in $servers; do install_agent "$host"; done
+"""
+SET_UP = """
 get() {
   curl -sS --fail --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" \\
     -H "X-Consul-Token: ${2:-$CONSUL_HTTP_TOKEN}" "https://10.77.0.7:8501/v1/$1"
@@ -70,13 +72,18 @@ RESULTS = {
 RESTORE = "discovery snapshot restore "
 
 
-@pytest.mark.timeout(900)
-def test_page_adds_restores_and_promotes_a_datacenter(tmp_path: Path) -> None:
-    (work := tmp_path / "work").mkdir()
+def provide_program(work: Path) -> None:
+    """Create the files that `SERVERS` installs."""
+    work.mkdir()
     shutil.copy(ROOT / "packaging/discovery.service", work)
     program = shlex.join(["env", f"PYTHONPATH={ROOT / 'src'}", sys.executable, "-m", "discovery"])
     (work / "program").write_text(f'#!/bin/sh\nexec {program} "$@"\n')
     (work / "program").chmod(0o755)
+
+
+@pytest.mark.timeout(900)
+def test_page_adds_restores_and_promotes_a_datacenter(tmp_path: Path) -> None:
+    provide_program(tmp_path / "work")
     sections = {"Secure and start": read_sections(CLUSTER_PAGE)["Secure and start"], **read_sections(DATACENTERS_PAGE)}
     assert RESULTS.keys() <= sections.keys()
     steps = "".join(f"{commands}{RESULTS.get(heading, '')}\n" for heading, commands in sections.items())
@@ -84,5 +91,5 @@ def test_page_adds_restores_and_promotes_a_datacenter(tmp_path: Path) -> None:
     assert RESTORE in steps
     steps = steps.replace(RESTORE, f"wait_for 'catalog/nodes?dc=dc1'; expect_copies empty\n{RESTORE}", 1)
     with network(8) as hosts:
-        commands = prepare_machines(tmp_path / "machines", hosts) + add_programs_to_path(SET_UP + steps)
+        commands = prepare_machines(tmp_path / "machines", hosts) + add_programs_to_path(SERVERS + SET_UP + steps)
         run_commands(commands, tmp_path, timeout_seconds=800)

@@ -8,6 +8,7 @@ from tests.cluster.network import network
 
 from .pages import (
     CLUSTER_PAGE,
+    CREDENTIALS_PAGE,
     DATACENTERS_PAGE,
     DOCS,
     add_programs_to_path,
@@ -19,7 +20,8 @@ from .pages import (
 
 pytestmark = needs_namespaces
 
-PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page not in (CLUSTER_PAGE, DATACENTERS_PAGE) and read_own_commands(page)]
+WITH_OWN_TEST = (CLUSTER_PAGE, CREDENTIALS_PAGE, DATACENTERS_PAGE)
+PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page not in WITH_OWN_TEST and read_own_commands(page)]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

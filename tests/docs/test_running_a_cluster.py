@@ -1,7 +1,7 @@
 """The commands of the operator's pages, one after the other on the same cluster, from fresh machines to a restored backup.
 
 docs/running-a-cluster.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups
-and certificates.
+and credentials.
 
 Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.
 The machines cannot reach a package registry, so their pip finds the dependencies among the libraries of the tests.
@@ -63,14 +63,15 @@ RESULTS = {
         curl -s localhost:9090/api/v1/rules | jq -e '.data.groups | length == 2'
         cp -r operator/tls ../former
     """,
-    "Renew": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
+    "Renew certificates": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
     "Change the authority": """
         changed_at=$(date +%s.%N)
         expect_in_browser shop
         for host in $servers; do
           get agent/self "$host" >/dev/null
           if CONSUL_CACERT=../former/ca.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
-          if CONSUL_CLIENT_CERT=../former/agent.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
+          if CONSUL_CLIENT_CERT=../former/agent.pem CONSUL_CLIENT_KEY=../former/agent-key.pem \\
+            https "https://$host:8501/v1/status/leader"; then exit 1; fi
         done
         expect_scraped_since "$changed_at"
     """,

@@ -46,7 +46,7 @@ class Comparison:
             if ": tls: " in error.problem:
                 self.differences.append(
                     f"The servers and {Path(tls.cert).parent} do not accept each other's certificates. One has expired, or they"
-                    " have different authorities. See docs/certificates.md."
+                    " have different authorities. See docs/credentials.md."
                 )
             raise
         endpoint = client.endpoint.move_to((client.endpoint.servers or [client.endpoint.authority])[0])
@@ -59,7 +59,7 @@ class Comparison:
                 raise
             self.differences.append(
                 f"The certificate of {endpoint.host} is not from the authority in {authority_file}, so new hosts cannot join."
-                " Finish the change of the authority (docs/certificates.md), or restore that file and its key."
+                " Finish the change of the authority (docs/credentials.md), or restore that file and its key."
             )
 
     def compare_tokens(self, client: Client, copies: Mapping[str, Sequence[str]]) -> None:
@@ -78,6 +78,8 @@ class Comparison:
         if secret:
             self.tokens[name] = secret
             self.differences.append(f"{problem} The valid one from another file of this directory replaces it.")
+        elif name in INITIAL_POLICIES:
+            self.differences.append(f"{problem} To create a new one, run: {program_name()} init -replace-token={name}")
         else:
             self.differences.append(f"{problem} Enter a valid one there, and run the command again with -overwrite.")
 

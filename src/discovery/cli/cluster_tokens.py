@@ -57,7 +57,7 @@ def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator
         client = create_operator_client(operator, [host], management)
         try:
             for token in tokens:
-                if _create(client, token):
+                if create_host_token(client, token):
                     created.append(token)
             return created
         except RequestError as error:
@@ -67,7 +67,8 @@ def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator
     raise failure
 
 
-def _create(client: Client, token: HostToken) -> bool:
+def create_host_token(client: Client, token: HostToken) -> bool:
+    """Create a token unless it exists, and return whether it is new. Raises `RequestError`."""
     if client.with_token(token.secret).get("/v1/acl/token/self", accept=(200, 403)).status == 200:
         return False
     fields = {"SecretID": token.secret, "Description": token.description}

@@ -32,7 +32,7 @@ _ISSUED_WARNING_SHARE: Final = 0.1
 
 _RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
 _RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'
-_REPLACE: Final = "replace the authority as docs/certificates.md describes, which takes several steps"
+_REPLACE: Final = "replace the authority as docs/credentials.md describes, which takes several steps"
 
 
 class Expiry(msgspec.Struct, frozen=True):

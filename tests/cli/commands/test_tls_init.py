@@ -161,7 +161,7 @@ def test_renew_can_select_certificates_by_their_expiry(folder: Path, capsys: pyt
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("client/tls/ca.pem", "client/tls/ca.pem is an authority. docs/certificates.md explains how to replace it."),
+        ("client/tls/ca.pem", "client/tls/ca.pem is an authority. docs/credentials.md explains how to replace it."),
         ("client/tls/agent-key.pem", "client/tls/agent-key.pem is not a PEM certificate"),
         ("nosuch", "Error reading the certificate: open nosuch: no such file or directory"),
     ],

@@ -57,6 +57,7 @@ from discovery.cli.recommended import (
     format_secrets,
     read_monitoring_files,
 )
+from discovery.cli.token_replacement import replace_tokens
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
@@ -152,7 +153,10 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
 def _init(args: Arguments) -> None:
     former = _read_record() if Path(RECORD_FILE).exists() else None
     if args.flag("create-tokens"):
-        _create_all_tokens(args, former)
+        _create_all_tokens(args, _require_record(args, former, "create-tokens"))
+        return
+    if args.texts("replace-token"):
+        _replace_tokens(args, _require_record(args, former, "replace-token"))
         return
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
@@ -334,11 +338,34 @@ def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> t
     return False, [f"==> These tokens do NOT exist yet, because {reason}:", "", *names, "", *steps]
 
 
-def _create_all_tokens(args: Arguments, record: _Record | None) -> None:
-    if args.positional or set(args.explicit) - {"create-tokens", "format"}:
-        raise UsageError("-create-tokens applies to all folders of this directory. Leave out the hosts and the other options")
+def _require_record(args: Arguments, record: _Record | None, flag: str) -> _Record:
+    """Return the record for an option that applies to the whole directory."""
+    if args.positional or set(args.explicit) - {flag, "format"}:
+        raise UsageError(f"-{flag} applies to all folders of this directory. Leave out the hosts and the other options")
     if record is None:
         raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory of `{program_name()} init`.")
+    return record
+
+
+def _replace_tokens(args: Arguments, record: _Record) -> None:
+    primary, datacenters = record.get_primary(), _find_datacenters(record)
+    servers = [host for host in list_hosts("server") if datacenters[host] == primary]
+    if not servers:
+        raise CommandError(f"No folder is for a server of {primary}. Run `{program_name()} init` with the servers.")
+    client = create_operator_client(_OPERATOR + record.get_suffix(primary), servers, record.tokens["management"])
+    own = {folder: read_token(folder, datacenter) for folder, datacenter in datacenters.items()}
+    with error_context("Error replacing the tokens, no file was changed"):
+        files, accessors = replace_tokens(client, args.texts("replace-token"), record.tokens, own)
+    lines = ["==> These files have new tokens. Copy them to their machines, and reload the agents:", ""]
+    lines += [f"      {path}" for path in files if path.parent.name]
+    if accessors:
+        lines += ["", "==> The old tokens still work. When all machines have their files, delete them:", ""]
+        lines += [f"      . {_OPERATOR + record.get_suffix(primary)}/env.sh"]
+        lines += [f"      {program_name()} acl token delete -id={accessor}" for accessor in accessors]
+    print_result(args, "\n".join(lines), {"Replaced": list(map(str, files)), "OldAccessors": accessors})
+
+
+def _create_all_tokens(args: Arguments, record: _Record) -> None:
     with error_context("Error creating the tokens"):
         names = [token.description for token in _send_tokens(_list_tokens(record), record)]
     print_result(args, "\n".join(f"==> Created: {name}" for name in names) or "==> All tokens exist.", {"CreatedTokens": names})
@@ -560,6 +587,12 @@ INIT: Final = Action(
         Flag("overwrite", FlagType.BOOL, "Whether to replace settings and secrets that differ. Certificates always remain."),
         Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
         Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
+        Flag(
+            "replace-token",
+            FlagType.LIST,
+            "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or the folder of an "
+            "agent for its own tokens. May be repeated.",
+        ),
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "

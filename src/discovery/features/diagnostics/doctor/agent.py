@@ -103,7 +103,7 @@ def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Fin
     text = _describe_validity(file, subject, days_left)
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
-    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/certificates.md describes.")
+    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/credentials.md describes.")
 
 
 def _describe_validity(file: str, subject: str, days_left: float) -> str:

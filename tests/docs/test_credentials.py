@@ -1,0 +1,102 @@
+"""The commands of docs/credentials.md, on the cluster of docs/running-a-cluster.md, while an application uses it."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.network import network
+
+from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
+from .test_datacenters import SERVERS, provide_program
+from .test_running_a_cluster import prepare_machines
+
+pytestmark = [pytest.mark.long, needs_namespaces]
+
+APPLICATION = r"""
+clients=10.77.0.5
+discovery init -client=$clients $servers
+install_agent $clients
+configure $clients
+ssh root@$clients systemctl start discovery
+discovery acl policy create -name=shop -rules='key_prefix "shop/" { policy = "write" }
+  session_prefix "" { policy = "write" }
+  agent_prefix "" { policy = "read" }'
+discovery acl token create -service-identity=shop -policy-name=shop -format=json | jq -r .SecretID >shop.token
+scp shop.token "$repository/tests/docs/busy_shop.py" root@$clients:/opt/
+settings="PYTHONPATH+=:$repository/src CONSUL_HTTP_TOKEN_FILE=/opt/shop.token"
+ssh root@$clients "$settings exec python3.11 /opt/busy_shop.py" &>>shop.log &
+shop_pid=$!
+cp -r . ../former
+"""
+HELPERS = r"""
+import_into_browser() { :; }
+read_progress() { curl -sS --retry 60 --retry-delay 1 --retry-connrefused 10.77.0.5:8080/progress | jq ".$1"; }
+expect_progress() {
+  rounds=$(read_progress rounds)
+  until (($(read_progress rounds) > rounds + 1 && $(read_progress terms))); do
+    if grep 'has ended' shop.log; then exit 1; fi
+    sleep 0.5
+  done
+  test "$(read_progress terms)" = 1
+}
+read_status() { ssh "root@$1" curl -s -o /dev/null -w '%{http_code}' -H "'X-Consul-Token: $2'" "localhost:8500/v1/$3"; }
+list_secrets() { cat "$@" | grep -oE '[0-9a-f-]{36}' | sort -u; }
+expect_old_tokens_refused() {
+  for host in $servers $clients; do
+    for secret in $(list_secrets ../former/{shop.token,cluster.json,*/secrets.hcl}); do
+      # A client agent may use a cached token for 30 seconds.
+      until test $host != $clients || test "$(read_status $host $secret agent/self)" = 403; do sleep 1; done
+      test "$(read_status $host $secret acl/token/self)$(read_status $host $secret agent/self)" = 403403
+    done
+  done
+}
+expect_old_key_refused() {
+  for host in $servers $clients; do
+    PYTHONPATH=$repository python -m tests.docs.ping $host $(jq -r .gossip_key ../former/cluster.json cluster.json)
+  done
+}
+https() { curl -fsS --cacert "$CONSUL_CACERT" --cert $1/tls/agent.pem --key $1/tls/agent-key.pem "https://$2:8501/v1/${@:3}"; }
+expect_old_certificates_refused() {
+  for host in $servers; do
+    https prometheus $host agent/metrics -o /dev/null -H "X-Consul-Token: $(<prometheus/discovery.token)"
+    for folder in ../former/{operator,prometheus,client,$host}; do
+      if https $folder $host status/leader; then exit 1; fi
+    done
+  done
+}
+expect_no_old_secret_in_files() {
+  { list_secrets ../former/{cluster.json,*/secrets.hcl}; jq -r .gossip_key ../former/cluster.json; } >../old-secrets
+  if grep -rlFf ../old-secrets --exclude='*.log' --exclude='*.snap' .; then exit 1; fi
+}
+expect_no_failure() { if grep . shop.log || grep 'blocked by ACLs' 10.*.log | grep -v 'must be bootstrapped'; then exit 1; fi; }
+wait_for_shop() {
+  until https operator 10.77.0.1 health/checks/shop -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" | grep "$1"; do sleep 1; done
+}
+"""
+REFUSALS = "expect_old_tokens_refused; expect_old_key_refused; expect_old_certificates_refused; expect_no_old_secret_in_files"
+RESULTS = {
+    # The library logs a warning for each failure in the background.
+    "Change the authority": f"{REFUSALS}; expect_progress; expect_no_failure",
+    # This section restarts all servers. A write that a stopping leader has accepted may fail, so the log begins anew.
+    "Finish": f": >shop.log; {REFUSALS}; expect_progress; expect_no_failure",
+}
+"""Commands that check the result of a section, by its heading."""
+OUTAGE = """kill -STOP $shop_pid; wait_for_shop '"critical"'; kill -CONT $shop_pid; wait_for_shop '"passing"'"""
+"""The agent can report these changes only if the application has registered again with its new token."""
+SLOW_MACHINES = """
+for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5 }" >/etc/discovery/slow.hcl'; done
+"""
+
+
+@pytest.mark.timeout(900)
+def test_each_credential_is_replaced_while_an_application_works(tmp_path: Path) -> None:
+    provide_program(tmp_path / "work")
+    sections = read_sections(CREDENTIALS_PAGE)
+    assert RESULTS.keys() <= sections.keys()
+    start = read_sections(CLUSTER_PAGE)["Secure and start"]
+    steps = [f"repository={shlex.quote(str(ROOT))}", SERVERS, SLOW_MACHINES, start, APPLICATION, HELPERS]
+    steps += [f"{commands}expect_progress\n{RESULTS.get(heading, '')}" for heading, commands in sections.items()]
+    with network(5) as hosts:
+        commands = add_programs_to_path("\n".join([*steps, OUTAGE]))
+        run_commands(prepare_machines(tmp_path / "machines", hosts) + commands, tmp_path, timeout_seconds=800)
