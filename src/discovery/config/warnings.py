@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
 from discovery.model.definitions import CheckSpec, ServiceSpec
+from discovery.model.dns_name import find_service_name_warnings
 from discovery.model.duration import decode_duration
 from discovery.model.feature import Feature
 from discovery.model.support import find_definition_gaps
@@ -57,12 +58,22 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
     for number, definition in enumerate(options.services):
-        for text in (*find_definition_gaps(definition), *_check_checks_of_service(definition, options.check_output_max_size)):
+        names = _check_service_name(definition)
+        for text in (
+            *names,
+            *find_definition_gaps(definition),
+            *_check_checks_of_service(definition, options.check_output_max_size),
+        ):
             yield f"service {definition.get('ID') or definition.get('Name')}: {text} ({settings['services'].items[number]})"
     for number, definition in enumerate(options.checks):
         if check := _convert_if_valid(definition, CheckSpec):
             for text in find_check_warnings(check, options.check_output_max_size):
                 yield f"{text} ({settings['checks'].items[number]})"
+
+
+def _check_service_name(definition: object) -> Iterator[str]:
+    if service := _convert_if_valid(definition, ServiceSpec):
+        yield from find_service_name_warnings(service.kind, service.name, service.tags)
 
 
 def _check_checks_of_service(definition: object, output_limit: int) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.model.check_targets import HttpError, parse_url
 from discovery.model.definitions import CheckSpec, get_check_type
 from discovery.model.identifiers import FoldedDict, join_host_port
 from discovery.model.limits import MAX_PORT
@@ -21,7 +22,6 @@ from discovery.model.records import ExposePath, NodeService
 from discovery.model.service_rules import CONNECT_PROXY
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .checks.http_request import HttpError, parse_url
 from .checks.open_connection import DialError, split_address
 from .entries import FILE
 from .persist import Folder, SavedPort

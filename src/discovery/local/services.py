@@ -19,9 +19,10 @@ from typing import Final
 import msgspec
 
 from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, unknown_id_error
-from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
+from discovery.model.check_fields import find_check_warnings, find_service_check_warnings, find_target_warnings
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.delegate import Delegate
+from discovery.model.dns_name import find_service_name_warnings
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import (
@@ -40,6 +41,7 @@ from discovery.model.sizes import require_sizes
 from discovery.model.support import find_service_gaps, refuse_added_protections
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_config import CentralConfig
 from .checks.factory import CheckEnvironment, create_probe, create_runner
@@ -76,6 +78,7 @@ from .states import CheckStates, hash_target
 from .tag_overrides import TagOverrides
 
 _log = logging.getLogger(__name__)
+_limited_log = RateLimitedLog(_log, burst=10)
 
 REAP_INTERVAL_SECONDS: Final = 5.0
 """Interval at which services are deregistered whose checks have been critical for too long."""
@@ -208,7 +211,7 @@ class LocalState:
     # --- Services ----------------------------------------------------------------------------------------------------
 
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
-        """Register a service through the API, and return warnings about fields without effect. Raises `DiscoveryError`.
+        """Register a service through the API, and return the warnings. Raises `DiscoveryError`.
 
         An invalid definition changes nothing. `permit` gets the service, its sidecar and their checks. No registration ends
         a maintenance mode.
@@ -232,7 +235,9 @@ class LocalState:
             for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
                 if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
                     self.remove_check(check_id)
-        warnings = [str(gap) for each in services for gap in find_service_gaps(each)]
+        warnings = [text for each in services for text in find_service_name_warnings(each.kind, each.service, each.tags)]
+        _log_unusable(warnings, checks, service=prepared[0].service_id)
+        warnings += [str(gap) for each in services for gap in find_service_gaps(each)]
         limit = self._settings.check_output_max_size
         return warnings + [text for each in prepared for text in find_service_check_warnings(each.spec, limit)]
 
@@ -372,6 +377,7 @@ class LocalState:
         self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)
         if is_new and service is not None:
             self._save_service(service.as_registered)
+        _log_unusable([], [prepared])
         return list(find_check_warnings(prepared, self._settings.check_output_max_size))
 
     def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False, unset_duration: str = "") -> None:
@@ -786,3 +792,9 @@ def _refusing_unstorable() -> Iterator[None]:
 def _stop_runner(runner: Runner | None) -> None:
     if runner is not None:
         runner.stop()
+
+
+def _log_unusable(name_warnings: list[str], checks: list[CheckSpec], **subject: str) -> None:
+    """Log what cannot work in a registration through the API, because few clients show the warnings of a response."""
+    for text in (*name_warnings, *(text for check in checks for text in find_target_warnings(check, check.check_id))):
+        _limited_log.warning("a part of a registration cannot work", **subject, problem=text)

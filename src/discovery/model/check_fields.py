@@ -1,4 +1,4 @@
-"""Warnings about fields of checks that have no effect, most of them because they belong to another type of check.
+"""Warnings about checks that can never pass, and about fields without effect, which usually belong to another type of check.
 
 A value that asks for the default behaviour causes no warning, because clients send such values with every check.
 """
@@ -6,7 +6,9 @@ A value that asks for the default behaviour causes no warning, because clients s
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from .check_targets import explain_address, explain_request
 from .definitions import MIN_DEREGISTER_SECONDS, MIN_INTERVAL_SECONDS, CheckSpec, ServiceSpec, get_check_type
+from .dns_name import find_name_warnings, find_service_name_warnings
 from .identifiers import fold
 from .naming import go_name
 from .records import EXTERNAL_NODE_META, NO_DEFINITION, CheckDefinition, HealthCheck, NodeService, Weights
@@ -42,9 +44,23 @@ _Ignored = Iterator[tuple[str, str]]
 def find_check_warnings(check: CheckSpec, output_limit: int, owner: str = "") -> Iterator[str]:
     """Yield the warnings for a check of an agent. `owner` is the ID of the service in whose definition it is."""
     check_id = check.id or check.check_id or check.name
+    yield from find_target_warnings(check, check_id)
     for name, reason in _find_in_agent_check(check, output_limit, owner):
         if not (name == "timeout" and check_id.startswith(_NOMAD_PREFIX)):
             yield _describe(_name_field(name), reason, check_id)
+
+
+def find_target_warnings(check: CheckSpec | CheckDefinition, check_id: str) -> Iterator[str]:
+    """Yield a warning if a check cannot use its URL or address. It does not repeat them, because they may contain a password."""
+    check_type = get_check_type(check) if isinstance(check, CheckSpec) else _get_network_type(check)
+    if check_type == "http":
+        reason = explain_request(check.http, check.method, check.header)
+    elif check_type in _NETWORK:
+        reason = explain_address(check.grpc.partition("/")[0] if check_type == "grpc" else getattr(check, check_type))
+    else:
+        return
+    if reason:
+        yield f"The {_name_field(check_type)} check can never pass: {reason}{_name_check(check_id)}"
 
 
 def find_service_check_warnings(service: ServiceSpec, output_limit: int) -> Iterator[str]:
@@ -56,7 +72,9 @@ def find_service_check_warnings(service: ServiceSpec, output_limit: int) -> Iter
 
 def find_catalog_warnings(request: RegisterRequest) -> Iterator[str]:
     """Yield the warnings for a registration in the catalog."""
-    yield from find_weight_warnings(request.service)
+    if not request.skip_node_update:
+        yield from find_name_warnings("node", request.node)
+    yield from find_catalog_service_warnings(request.service)
     is_external = request.skip_node_update or EXTERNAL_NODE_META.items() <= (request.node_meta or {}).items()
     for check in (request.check, *(request.checks or ())):
         if check is not None:
@@ -66,9 +84,12 @@ def find_catalog_warnings(request: RegisterRequest) -> Iterator[str]:
                 yield _describe(f"Definition.{_name_field(name)}", reason, check.check_id or check.name)
 
 
-def find_weight_warnings(service: NodeService | None) -> Iterator[str]:
-    """Yield a warning if the catalog replaces the weights of a service by the default ones."""
-    if service and service.weights and service.weights != Weights() and (problem := validate_weights(service.weights)):
+def find_catalog_service_warnings(service: NodeService | None) -> Iterator[str]:
+    """Yield the warnings for a service in the catalog, which replaces invalid weights by the default ones."""
+    if service is None:
+        return
+    yield from find_service_name_warnings(service.kind, service.service, service.tags)
+    if service.weights and service.weights != Weights() and (problem := validate_weights(service.weights)):
         yield f"Weights has no effect: {problem}"
 
 
@@ -78,6 +99,7 @@ def find_catalog_check_warnings(check: HealthCheck) -> Iterator[str]:
     if check.service_name and not check.service_id:
         yield _describe("ServiceName", "without ServiceID, the check belongs to the whole node", check_id)
     if check.definition != NO_DEFINITION:
+        yield from find_target_warnings(check.definition, check_id)
         yield from (_describe(f"Definition.{_name_field(name)}", reason, check_id) for name, reason in _find_in_definition(check))
 
 
@@ -86,7 +108,11 @@ def _name_field(attribute: str) -> str:
 
 
 def _describe(field: str, reason: str, check_id: str) -> str:
-    return f"{field} has no effect: {reason}" + (f" (check {check_id[:_MAX_ID_LENGTH]})" if check_id else "")
+    return f"{field} has no effect: {reason}{_name_check(check_id)}"
+
+
+def _name_check(check_id: str) -> str:
+    return f" (check {check_id[:_MAX_ID_LENGTH]})" if check_id else ""
 
 
 def _find_in_agent_check(check: CheckSpec, output_limit: int, owner: str) -> _Ignored:

@@ -1,6 +1,7 @@
 """Domain names and their limits (RFC 1035, section 2.3.4), and the names of the catalog that DNS cannot express."""
 
 import re
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 MAX_LABEL_BYTES: Final = 63
@@ -9,6 +10,7 @@ Name = tuple[bytes, ...]
 _SPECIAL_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.-]")
 """The agent resolves names with these, but resolvers such as that of the C library refuse or convert them."""
 _SHORTEST_SUFFIX: Final = ".node.a"
+_MAX_SHOWN_LENGTH: Final = 80
 
 
 def parse_name(text: str) -> Name:
@@ -37,3 +39,28 @@ def explain_dotted_name(name: str) -> str:
     if len(name + _SHORTEST_SUFFIX) + 1 >= MAX_NAME_BYTES:
         return f"with the domain, it has more than {MAX_NAME_BYTES - 2} characters"
     return ""
+
+
+def find_service_name_warnings(kind: str, name: str, tags: Iterable[str] | None) -> Iterator[str]:
+    """Yield a warning for the name and each tag of a service that programs cannot look up."""
+    # A sidecar is found under the name of its service, and has the tags of that service.
+    if kind == "connect-proxy" or not name:
+        return
+    if reason := explain_service_name(name):
+        yield _describe("service", name, reason)
+    for tag in tags or ():
+        # Tags such as `traefik.enable=true` are settings for other programs, and are not meant to be looked up.
+        if not _SPECIAL_CHARACTER.search(tag):
+            yield from find_name_warnings("tag", tag)
+            if tag.lower().endswith(".port"):
+                yield _describe("tag", tag, "DNS reads the part before .port as the name of a port")
+
+
+def find_name_warnings(subject: str, name: str) -> Iterator[str]:
+    """Yield a warning if programs cannot look up a node, a tag or a prepared query."""
+    if name and (reason := explain_dotted_name(name)):
+        yield _describe(subject, name, reason)
+
+
+def _describe(subject: str, name: str, reason: str) -> str:
+    return f"The {subject} {name[:_MAX_SHOWN_LENGTH]!r} cannot be looked up in DNS: {reason}. Rename it, or use the HTTP API"

@@ -10,10 +10,11 @@ import pytest
 from discovery.local.checks.grpc import GrpcProbe
 from discovery.local.checks.http import HttpClient, HttpProbe
 from discovery.local.checks.http2 import H2PingProbe
-from discovery.local.checks.http_request import create_request, parse_url
+from discovery.local.checks.http_request import create_request
 from discovery.local.checks.http_session import find_proxy
 from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
+from discovery.model.check_targets import parse_url
 from discovery.model.definitions import CheckSpec
 from tests.transport.certificates import Authority
 

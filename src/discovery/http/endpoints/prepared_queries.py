@@ -11,6 +11,7 @@ from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
 from discovery.http.routes import Route
 from discovery.model import methods
+from discovery.model.dns_name import find_name_warnings
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import PreparedQuery, QueryDNS
 from discovery.model.requests import (
@@ -98,6 +99,8 @@ async def _decode_optional_body(context: RequestContext) -> PreparedQuery:
 
 async def _apply(context: RequestContext, operation: str, query: PreparedQuery) -> str:
     context.require_addressable(query.name)
+    # The name of a template is only the start of the names that it matches.
+    context.warn(find_name_warnings("prepared query", query.name.removesuffix(".") if query.template.type else query.name))
     return await context.call(
         methods.PREPARED_QUERY_APPLY, PreparedQueryRequest(op=operation, query=query, **context.request_fields())
     )

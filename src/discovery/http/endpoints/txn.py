@@ -9,7 +9,8 @@ from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
-from discovery.model.check_fields import find_catalog_check_warnings, find_weight_warnings
+from discovery.model.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
+from discovery.model.dns_name import find_name_warnings
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
@@ -108,11 +109,13 @@ async def apply(context: RequestContext) -> Reply:
             _require_addressable(context, operation)
             if operation.service is not None and operation.service.verb in _CREATING:
                 context.warn(find_service_gaps(operation.service.service))
-                context.warn(find_weight_warnings(operation.service.service))
+                context.warn(find_catalog_service_warnings(operation.service.service))
                 written = RegisterRequest(
                     datacenter=context.datacenter, node=operation.service.node, service=operation.service.service
                 )
                 warn_of_owning_agent(context, written)
+            elif operation.node is not None and operation.node.verb in _CREATING:
+                context.warn(find_name_warnings("node", operation.node.node.node))
             elif operation.check is not None and operation.check.verb in _CREATING:
                 check = operation.check.check
                 context.warn(find_catalog_check_warnings(check))

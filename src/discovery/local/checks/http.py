@@ -5,11 +5,11 @@ from __future__ import annotations
 import ssl as tls
 from typing import TYPE_CHECKING, Final
 
+from discovery.model.check_targets import HttpError
 from discovery.model.definitions import CheckSpec
 from discovery.model.redaction import hide_credentials
 from discovery.tasks import load_module
 
-from .http_request import HttpError
 from .result import Result, Tail, critical, passing, warning
 
 if TYPE_CHECKING:

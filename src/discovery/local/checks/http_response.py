@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from .http_request import HttpError
+from discovery.model.check_targets import HttpError
 
 MAX_HEAD_BYTES: Final = 10 << 20
 """Limit for status lines and headers, same as in Consul."""

@@ -13,11 +13,12 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
+from discovery.model.check_targets import HttpError, Url, parse_url
 from discovery.model.definitions import CheckSpec
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 
-from .http_request import REDIRECTS, HttpError, Request, Url, create_request, parse_url
+from .http_request import REDIRECTS, Request, create_request
 from .http_response import MAX_HEAD_BYTES, HeadReader
 from .open_connection import DialError, address_rule, dial_error, resolve, split_address
 from .result import Tail

@@ -10,13 +10,11 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
 
+from discovery.model.check_targets import ADDRESS, is_valid_host
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
-_ADDRESS: Final = re.compile(r"(?:\[([^\[\]]*)\]|([^\[\]:]*)):([^\[\]:]*)")
-_HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
-"""Name or IP address with an optional zone. The system's resolver would ignore the text after a space or a null byte."""
 
 address_rule: Final[ContextVar[Callable[[str], str | None] | None]] = ContextVar("address_rule", default=None)
 """Restriction for the checks of the current task. It returns why they may not connect to an IP address, or None."""
@@ -28,7 +26,7 @@ class DialError(Exception):
 
 def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
     """Split `host:port`. An IPv6 host has to be in brackets. The port may be the name of a service. Raises `DialError`."""
-    parts = _ADDRESS.fullmatch(address)
+    parts = ADDRESS.fullmatch(address)
     if parts is None:
         has_many_colons = address.rpartition("]")[2].count(":") > 1
         raise DialError(
@@ -42,14 +40,6 @@ def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
     if not 0 <= number <= MAX_PORT:
         raise DialError(f"dial {network}: address {port}: invalid port")
     return host, number
-
-
-def is_valid_host(host: str) -> bool:
-    """Return whether `host` can be looked up: it has no empty or overlong label, and no character that names cannot have."""
-    try:
-        return _HOST.fullmatch(host.encode("idna")) is not None
-    except UnicodeError:
-        return False
 
 
 def error_text(error: OSError) -> str:
