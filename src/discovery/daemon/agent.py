@@ -627,6 +627,10 @@ class Agent:
         self._dns.reconfigure(settings.dns_options(self.options, self.tokens))
         self.syncer.request_full_sync(stagger=False)
 
+    def list_tokens_from_api(self) -> list[str]:
+        """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""
+        return self._tokens.list_set_slots()
+
     def _hide_tokens(self) -> None:
         """Remove tokens that were set over the API from the log, also after they have been replaced."""
         self._api_tokens |= self._tokens.secrets()

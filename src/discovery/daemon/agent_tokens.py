@@ -57,6 +57,10 @@ class AgentTokens:
         """Return the tokens that were set over the API."""
         return frozenset(self._set.values())
 
+    def list_set_slots(self) -> list[str]:
+        """Return the fields of `slots` whose present token was set over the API."""
+        return [name for name, secret in self._set.items() if secret and getattr(self.slots, name) == secret]
+
     def configure(self, configured: TokenSlots) -> None:
         """Use the tokens of the configuration, except where another one was set over the API."""
         for name in configured.__struct_fields__:

@@ -68,6 +68,8 @@ class Control:
             sections["serf_wan"] = gossip.wan.stats()
         if failures := agent.certificates.rpc.describe_failures():
             sections["tls_failures"] = failures
+        if slots := agent.list_tokens_from_api():
+            sections["acl_tokens"] = dict.fromkeys(slots, "set over the API")
         return sections
 
     def set_token(self, slot: str, secret: str) -> None:

@@ -302,6 +302,7 @@ class Serf:
             "members": str(len(statuses)),
             "query_queue": str(len(self._query_queue)),
             "query_time": str(self._queries.ring.clock.time),
+            **({"probes_without_udp": str(count)} if (count := self.swim.probes_without_udp) else {}),
         }
 
     def restore(self, snapshot: Snapshot) -> None:

@@ -317,6 +317,8 @@ class Swim:
         self.members = Members(self.local_node, rng)
         self.awareness = Awareness(timing.awareness_max_multiplier)
         self.counters: Counter[str] = Counter()
+        self.probes_without_udp = 0
+        """Probes since the last ack over UDP that were acknowledged only over TCP."""
         self.rejected_peers = RejectedPeers()
         self.is_leaving = False
         self._timing = timing
@@ -599,6 +601,7 @@ class Swim:
         """Finish a probe without a UDP ack. If the node sent an ack over TCP, it does not become suspect."""
         if probe.is_acked_over_tcp:
             self.warn("node responds over TCP but not over UDP", node=probe.node.name)
+            self.probes_without_udp += 1
             self._finish_probe(probe, -1, now)
             return
         missing_nacks = probe.expected_nacks - probe.nacks if probe.expected_nacks else 1
@@ -713,6 +716,7 @@ class Swim:
         if probe is None:
             return
         self._finish_probe(probe, -1, now)
+        self.probes_without_udp = 0
         probe.node.round_trip = min(probe.node.round_trip or math.inf, now - probe.sent_at)
         if not probe.is_indirect and ack.payload:
             self._delegate.on_ping_completed(probe.node, now - probe.sent_at, ack.payload)

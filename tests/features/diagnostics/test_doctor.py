@@ -73,6 +73,7 @@ def test_healthy_server_has_no_errors(server: Agent) -> None:
     for report in (examine(server), doctor(f"-http-addr={server.address}:{HTTP_PORT}")):
         assert list_errors(report) == []
         assert report.keys() >= {"ok agent", "ok ports", "ok clocks", "ok gossip", "ok members", "ok raft", "ok memory"}
+        assert report.keys() >= {"ok tokens", "ok node", "ok dns"}
         assert "skipped disk" not in report
 
 
@@ -175,7 +176,8 @@ def test_client_of_other_authority_is_found_on_both_sides(tmp_path: Path, start:
 
 def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> None:
     acl = '-hcl=acl { enabled=true default_policy="deny" tokens { master="management-secret" } }'
-    agent = start(Agent(tmp_path, "acl", "-dev", acl))
+    own = '-hcl=acl { tokens { agent="management-secret" dns="management-secret" } }'
+    agent = start(Agent(tmp_path, "acl", "-dev", acl, own))
     until(lambda: agent.http("GET", "/v1/agent/self?token=management-secret"), "the management token")
     for token in ("", "unknown"):
         report = examine(agent, f"-token={token}")
@@ -241,18 +243,20 @@ def test_server_without_incoming_connections_is_told_to_open_its_port(server: Ag
 
 
 def test_service_that_acls_keep_out_of_the_catalog_is_an_error(tmp_path: Path, start: Start) -> None:
-    acl = '-hcl=acl { enabled=true default_policy="deny" tokens { master="root" agent="root" } }'
+    acl = '-hcl=acl { enabled=true default_policy="deny" tokens { master="root" agent="root" dns="root" } }'
     services = '-hcl=services = [{ name="web" }, { name="db" token="root" }]'
     agent = start(Agent(tmp_path, "acl", "-dev", acl, services)).ready()
     until(lambda: agent.http("GET", "/v1/catalog/service/db?token=root"), "the service with a token")
     report = examine(agent, "-token=root")
-    assert list_errors(report) == ["services"]
+    assert list_errors(report) == ["tokens", "services"]
     assert "not in the catalog: web. Give each service a token" in report["error services"]
     rules = 'agent_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
     agent.http("PUT", "/v1/acl/policy?token=root", {"Name": "no-nodes", "Rules": rules})
     token = agent.http("PUT", "/v1/acl/token?token=root", {"Policies": [{"Name": "no-nodes"}]})["SecretID"]
     report = examine(agent, f"-token={token}")
-    assert (list_errors(report), "node:read" in report["skipped services"]) == ([], True)
+    assert list_errors(report) == ["tokens"]
+    assert "node:read" in report["skipped services"]
+    assert "node:read" in report["skipped node"]
 
 
 def test_failed_server_has_no_negative_time() -> None:

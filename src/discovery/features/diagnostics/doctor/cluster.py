@@ -31,7 +31,7 @@ def check_members(target: Target) -> Findings:
     if not target.description:
         return
     hidden = int(target.description["Stats"]["serf_lan"]["members"]) - len(target.members)
-    is_filtered = hidden > 0 and target.description["Stats"]["consul"]["acl"] != "disabled"
+    is_filtered = hidden > 0 and target.has_acls
     if failed := [member["Name"] for member in target.members if get_status(member) == "failed"]:
         action = (
             'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME"; '

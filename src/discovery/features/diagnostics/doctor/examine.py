@@ -7,7 +7,7 @@ from typing import Final
 from discovery.cli.client import RequestError, StatusError
 from discovery.telemetry.logs import describe_error
 
-from . import agent, clocks, cluster, gossip, ports, resources, services
+from . import agent, clocks, cluster, gossip, lookup, node, ports, resources, services, tokens
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
@@ -23,7 +23,10 @@ _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
     "descriptors": resources.check_descriptors,
     "members": cluster.check_members,
     "raft": cluster.check_raft,
+    "tokens": tokens.check_tokens,
+    "node": node.check_node,
     "services": services.check_services,
+    "dns": lookup.check_lookup,
 }
 """Checks by topic, with causes before their effects."""
 

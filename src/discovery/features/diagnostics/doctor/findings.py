@@ -1,11 +1,13 @@
 """Results of the checks."""
 
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
 SUBJECTS: Final = "{subjects}"
 _MAX_NAMES: Final = 10
+_REPEAT_SECONDS: Final = 1.0
 
 
 class Level(StrEnum):
@@ -33,3 +35,11 @@ def format_names(names: Iterable[str]) -> str:
     """Return the first names in order, and the number of the others."""
     ordered = sorted(names)
     return ", ".join(ordered[:_MAX_NAMES]) + (f" and {len(ordered) - _MAX_NAMES} more" if len(ordered) > _MAX_NAMES else "")
+
+
+def confirm_error(examine: Callable[[], Finding]) -> Finding:
+    """Return a finding, or after an error that of a second attempt. An agent that has just started is not in the catalog yet."""
+    if (finding := examine()).level is not Level.ERROR:
+        return finding
+    time.sleep(_REPEAT_SECONDS)
+    return examine()

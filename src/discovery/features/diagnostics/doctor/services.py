@@ -37,16 +37,14 @@ def _check_registrations(target: Target) -> Findings:
         yield Finding(Level.OK, "The agent has no services.")
         return
     local = _list_local(target)
-    # Without node:read, the catalog seems to lack all services.
-    if local and not any(member["Name"] == node for member in target.client.get("/v1/agent/members").json() or []):
+    if local and not target.may_read_node():
         local = set()
     if missing := _find_missing(target, node, local):
         time.sleep(_SYNC_SECONDS)
         missing = _find_missing(target, node, missing & _list_local(target))
-    has_acls = stats["consul"]["acl"] != "disabled"
     if missing:
         action = 'The log of the agent has the reason, after "failed to sync changes".'
-        if has_acls:
+        if target.has_acls:
             action = (
                 "Give each service a token with service:write, in its definition or in "
                 "acl.tokens.config_file_service_registration, and reload. "
@@ -55,7 +53,7 @@ def _check_registrations(target: Target) -> Findings:
         yield Finding(Level.ERROR, f"Services of this agent are not in the catalog: {format_names(missing)}.", action)
     elif local:
         yield Finding(Level.OK, f"Services of this agent in the catalog: {len(local)}.")
-    if has_acls and total > len(local):
+    if target.has_acls and total > len(local):
         text = f"The token may not read {total - len(local)} of the agent's services."
         yield Finding(Level.SKIPPED, text, "It needs service:read and node:read.")
 

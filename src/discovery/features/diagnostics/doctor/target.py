@@ -85,11 +85,36 @@ class Target:
 
     def _find_recovery_token(self) -> str:
         """Return the recovery token of the configuration. Empty if the client has the address of a different agent."""
+        return self.options.acl.tokens.agent_master if self.options and self.is_configured_address else ""
+
+    @property
+    def is_configured_address(self) -> bool:
+        """Whether the client has an address of the agent in the configuration, and so may send the tokens from there."""
         if not (options := self.options):
-            return ""
+            return False
         endpoint = self.client.endpoint
         own = (options.advertise_addr, *options.addresses.http, *options.addresses.https, "127.0.0.1", "::1", "localhost")
-        return options.acl.tokens.agent_master if endpoint.socket_path or endpoint.host in own else ""
+        return bool(endpoint.socket_path) or endpoint.host in own
+
+    @property
+    def has_acls(self) -> bool:
+        return bool(self.description["Stats"]["consul"]["acl"] != "disabled")
+
+    def is_set_over_api(self, slot: str) -> bool:
+        """Return whether the agent uses a token from the API instead of this key of `acl.tokens`."""
+        return slot in self.description["Stats"].get("acl_tokens", {})
+
+    def has_leader(self) -> bool:
+        """Return whether the agent knows a leader. The check of Raft explains why it does not."""
+        try:
+            return bool(self.client.get("/v1/status/leader").json())
+        except RequestError:
+            return False
+
+    def may_read_node(self) -> bool:
+        """Return whether the caller's token may read the agent's node. If not, the catalog seems to lack it."""
+        name = self.description["Config"]["NodeName"]
+        return any(member["Name"] == name for member in self.client.get("/v1/agent/members").json() or [])
 
     @property
     def is_responding(self) -> bool:

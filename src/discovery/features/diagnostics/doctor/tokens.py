@@ -1,0 +1,157 @@
+"""Check of each token in the configuration: the servers say whether it exists and has the permissions for its purpose."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from discovery.cli.client import RequestError, StatusError
+from discovery.config.options import Options
+from discovery.model.acl import MAX_AUTHORIZATIONS
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.identifiers import fold
+from discovery.model.records import CONSUL_SERVICE
+
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
+from .target import Target
+
+_FILE_SLOTS: Final = ("config_file_service_registration", "default")
+_CREATE: Final = (
+    'For a folder of "discovery init", run that command again with -create-tokens. Otherwise create a token '
+    '("discovery acl token create"), write its SecretID there, and run "discovery reload".'
+)
+
+
+class _Permission(NamedTuple):
+    resource: str
+    access: str
+    name: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.resource}:{self.access}" + (f' for "{self.name}"' if self.name else "")
+
+
+class _Use(NamedTuple):
+    """Purpose of a token. `effect` is the result if the token is unusable."""
+
+    slots: tuple[str, ...]
+    """Keys of `acl.tokens`, of which the agent uses the first that is set."""
+    effect: str
+    needs: Sequence[_Permission] = ()
+    owner: str = ""
+    """Definition with a token of its own, `secret`, which has precedence."""
+    secret: str = ""
+    level: Level = Level.ERROR
+    """Level of a missing permission."""
+    datacenter: str = ""
+
+
+def check_tokens(target: Target) -> Findings:
+    if not target.description:
+        return
+    if not target.has_acls:
+        yield Finding(Level.OK, "Access control is off, so the agent needs no tokens.")
+    elif not target.options:
+        yield Finding(Level.SKIPPED, "A test of the agent's tokens needs its options.", "Pass them, such as -config-dir.")
+    elif not target.is_configured_address:
+        yield Finding(Level.SKIPPED, "The tokens are sent only to an address of the configuration.", "Correct -http-addr.")
+    elif not target.has_leader():
+        yield Finding(Level.SKIPPED, "The agent's tokens cannot be tried without a leader.")
+    else:
+        try:
+            yield from _try_recovery_token(target, target.options)
+            for use in _list_uses(target.options):
+                yield _try_token(target, target.options, use)
+        except RequestError as error:
+            # The other checks explain why a server does not respond.
+            yield Finding(Level.SKIPPED, f"Not all tokens could be tried: {error}")
+
+
+def _list_uses(options: Options) -> Iterator[_Use]:
+    node, tokens = options.node_name, options.acl.tokens
+    yield _Use(("agent", "default"), "The agent cannot update its node or remove services", [_Permission("node", "write", node)])
+    if tokens.default:
+        yield _Use(("default",), "Requests without a token fail")
+    # Without either token, the lookup shows whether the anonymous one suffices.
+    if options.ports.dns > 0 and (tokens.dns or tokens.default):
+        names = {CONSUL_SERVICE, *(each["Name"] for each in options.services if each.get("Name"))}
+        needs = [_Permission("node", "read", node), *(_Permission("service", "read", name) for name in sorted(names))]
+        yield _Use(("dns", "default"), "DNS does not find what its token may not read", needs, level=Level.WARNING)
+    if tokens.config_file_service_registration:
+        yield _Use(_FILE_SLOTS, "Definitions in files do not reach the catalog")
+    yield from _list_definition_uses(options)
+    if options.history.retention and not options.server:
+        needs = [_Permission(resource, "read") for resource in ("operator", "node", "service")]
+        needs += (_Permission("key", "read", prefix) for prefix in options.history.kv_prefixes)
+        yield _Use(("history", "agent", "default"), "The agent records no history", needs)
+    if options.server and tokens.replication and options.primary_datacenter not in ("", options.datacenter):
+        needs = [_Permission("acl", "write" if options.acl.enable_token_replication else "read")]
+        yield _Use(("replication",), "This server cannot replicate as the leader", needs, datacenter=options.primary_datacenter)
+
+
+def _list_definition_uses(options: Options) -> Iterator[_Use]:
+    def describe(kind: str, name: str, definition: Mapping[str, Any], need: _Permission) -> _Use:
+        effect = f"The {kind} does not reach the catalog"
+        return _Use(_FILE_SLOTS, effect, [need], f"the {kind} {name}", definition.get("Token") or "")
+
+    names = {}
+    for service in options.services:
+        name = service.get("Name", "")
+        service_id = service.get("ID") or name
+        names[fold(service_id)] = name
+        yield describe("service", service_id, service, _Permission("service", "write", name))
+        if (sidecar := (service.get("Connect") or {}).get("SidecarService")) is not None:
+            need = _Permission("service", "write", sidecar.get("Name") or f"{name}-sidecar-proxy")
+            yield describe("sidecar", f"of {service_id}", sidecar if sidecar.get("Token") else service, need)
+    for check in options.checks:
+        check_id = check.get("ID") or check.get("Name", "")
+        if not check.get("ServiceID"):
+            yield describe("check", check_id, check, _Permission("node", "write", options.node_name))
+        elif name := names.get(fold(check["ServiceID"])):
+            yield describe("check", check_id, check, _Permission("service", "write", name))
+
+
+def _try_token(target: Target, options: Options, use: _Use) -> Finding:
+    slot = next((each for each in use.slots if target.is_set_over_api(each) or getattr(options.acl.tokens, each)), "")
+    if use.secret:
+        name, secret = f"the token of {use.owner}", use.secret
+    elif target.is_set_over_api(slot):
+        return Finding(Level.SKIPPED, f"Set over the API, and therefore not tried: {SUBJECTS}.", subject=f"acl.tokens.{slot}")
+    elif slot:
+        name, secret = f"acl.tokens.{slot}", getattr(options.acl.tokens, slot)
+    else:
+        name, secret = "the anonymous token", ""
+    try:
+        missing = _find_missing(target, secret, use)
+    except StatusError as error:
+        if error.kind is not ErrorKind.TOKEN_UNKNOWN:
+            raise
+        return Finding(Level.ERROR, f"The servers do not know {name}: it was never created, is deleted, or has expired.", _CREATE)
+    if not missing:
+        return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)
+    problem, action = f"{name} lacks {SUBJECTS}", "Add the permission to a policy of the token, or replace the token."
+    if not use.secret and slot != use.slots[0]:
+        problem = f"acl.tokens.{use.slots[0]} is not set, and {problem}"
+        action = f'Set acl.tokens.{use.slots[0]} to a token with this permission, and run "discovery reload".'
+    level, effect = use.level, use.effect
+    if options.acl.mode == "report":
+        level, effect = Level.WARNING, "Only the report mode allows some requests of the agent"
+    return Finding(level, f"{effect}: {problem}.", action, format_names(map(str, missing)))
+
+
+def _find_missing(target: Target, secret: str, use: _Use) -> list[_Permission]:
+    """Return the permissions that a token lacks. Raise `StatusError` if it is unknown, also if it needs none."""
+    client, missing = target.client.with_token(secret), []
+    for start in range(0, len(use.needs) or 1, MAX_AUTHORIZATIONS):
+        needs = use.needs[start : start + MAX_AUTHORIZATIONS]
+        queries = [{"Resource": each.resource, "Segment": each.name, "Access": each.access} for each in needs]
+        results = client.post("/v1/internal/acl/authorize", queries, {"dc": use.datacenter}).json() or []
+        missing += [need for need, result in zip(needs, results, strict=True) if not result["Allow"]]
+    return missing
+
+
+def _try_recovery_token(target: Target, options: Options) -> Findings:
+    if not (secret := options.acl.tokens.agent_master) or target.is_set_over_api("agent_recovery"):
+        return
+    if target.client.with_token(secret).get("/v1/agent/self", accept=(200, 403)).status == 200:
+        yield Finding(Level.OK, f"Usable: {SUBJECTS}.", subject="acl.tokens.agent_recovery")
+    else:
+        yield Finding(Level.WARNING, "The agent refuses acl.tokens.agent_recovery of these files.", 'Run "discovery reload".')

@@ -1,0 +1,106 @@
+"""`doctor` tries the job of a client agent: its tokens, a lookup, and its node in the catalog."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+
+from .test_doctor import doctor, examine, list_errors
+
+pytestmark = pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.
+
+ROOT, AGENT, DNS, UNKNOWN = (f"00000000-0000-4000-8000-00000000000{number}" for number in range(1, 5))
+ACL = '-hcl=acl { enabled=true default_policy="deny" }'
+WORKING = {"agent": AGENT, "dns": DNS, "agent_recovery": "recovery-secret"}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    tokens = f'-hcl=acl {{ tokens {{ master="{ROOT}" agent="{AGENT}" }} initial_tokens {{ agent="{AGENT}" dns="{DNS}" }} }}'
+    with running(Cluster(tmp_path_factory.mktemp("server"), 1, flags=[ACL, tokens])) as cluster:
+        yield cluster.servers[0]
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory, server: Agent) -> Iterator[Agent]:
+    folder = tmp_path_factory.mktemp("client")
+    (folder / "own.json").write_text(json.dumps({"acl": {"tokens": WORKING}}))
+    agent = Agent(folder, "c1", ACL, f"-config-file={folder / 'own.json'}", f"-retry-join={server.address}").start()
+    try:
+        until(lambda: agent.http("GET", f"/v1/health/node/c1?token={ROOT}"), "the node in the catalog")
+        yield agent
+    finally:
+        agent.kill()
+
+
+def diagnose(client: Agent, tokens: dict[str, str], *, caller: str = ROOT, **settings: Any) -> dict[str, str]:
+    """Let the client use other tokens, and return the report. Only `doctor` reads `settings`."""
+    file = client.data_dir.parent / "own.json"
+    file.write_text(json.dumps({"acl": {"tokens": WORKING | tokens}}))
+    client.http("PUT", f"/v1/agent/reload?token={ROOT}")
+    file.write_text(json.dumps({"acl": {"tokens": WORKING | tokens}, **settings}))
+    report = examine(client, f"-token={caller}")
+    assert not any(secret in "".join(report.values()) for secret in (ROOT, AGENT, DNS, UNKNOWN, "recovery-secret"))
+    return report
+
+
+def create_token(server: Agent, name: str, rules: str) -> str:
+    server.http("PUT", f"/v1/acl/policy?token={ROOT}", {"Name": name, "Rules": rules})
+    return str(server.http("PUT", f"/v1/acl/token?token={ROOT}", {"Policies": [{"Name": name}]})["SecretID"])
+
+
+def test_working_agent_has_no_error_with_any_token_of_the_caller(server: Agent, client: Agent) -> None:
+    report = diagnose(client, {})
+    assert list_errors(report) == []
+    assert "acl.tokens.agent, acl.tokens.agent_recovery, acl.tokens.dns" in report["ok tokens"]
+    assert report.keys() >= {"ok node", "ok dns"}
+    for caller in ("", create_token(server, "narrow", 'agent "c1" { policy = "read" }')):
+        report = diagnose(client, {}, caller=caller)
+        assert list_errors(report) == []
+        assert report.keys() >= {"ok tokens", "skipped node", "ok dns"}
+
+
+def test_agent_token_that_was_never_created_is_named(client: Agent) -> None:
+    report = diagnose(client, {"agent": UNKNOWN})
+    assert list_errors(report) == ["tokens"]
+    assert "do not know acl.tokens.agent:" in report["error tokens"]
+    assert "-create-tokens" in report["error tokens"]
+
+
+def test_missing_dns_token_is_named(client: Agent) -> None:
+    report = diagnose(client, {"dns": ""})
+    assert list_errors(report) == ["dns"]
+    assert "consul.service.consul does not exist: acl.tokens.dns is not set" in report["error dns"]
+    assert "acl.tokens.dns" in doctor(f"-http-addr={client.address}:{HTTP_PORT}", f"-token={ROOT}")["error dns"]
+
+
+def test_each_token_is_tried_for_its_purpose(client: Agent) -> None:
+    report = diagnose(
+        client,
+        {"agent": DNS, "dns": UNKNOWN, "default": UNKNOWN, "config_file_service_registration": DNS, "history": AGENT},
+        services=[{"name": "web", "token": ROOT}, {"name": "db", "token": UNKNOWN}, {"name": "api"}],
+        checks=[{"name": "disk", "ttl": "1h", "token": DNS}],
+        history={"retention": "1h"},
+    )
+    assert "the token of the service web" in report["ok tokens"]
+    for expected in (
+        'acl.tokens.agent lacks node:write for "c1"',
+        "do not know acl.tokens.dns",
+        "do not know acl.tokens.default",
+        "do not know the token of the service db",
+        'acl.tokens.config_file_service_registration lacks service:write for "api"',
+        'the token of the check disk lacks node:write for "c1"',
+        "acl.tokens.history lacks operator:read.",
+    ):
+        assert expected in report["error tokens"]
+
+
+def test_token_from_the_api_causes_no_false_alarm(client: Agent) -> None:
+    client.http("PUT", f"/v1/agent/token/agent?token={ROOT}", {"Token": ROOT})
+    report = diagnose(client, {"agent": ""})
+    client.http("PUT", f"/v1/agent/token/agent?token={ROOT}", {"Token": ""})
+    assert list_errors(report) == []
+    assert "not tried: acl.tokens.agent" in report["skipped tokens"]
