@@ -15,7 +15,7 @@ from .target import Target
 
 _FILE_SLOTS: Final = ("config_file_service_registration", "default")
 _CREATE: Final = (
-    'For a folder of "discovery init", run that command again with -create-tokens. Otherwise create a token '
+    'If init wrote these files, run "discovery init -create-tokens" in its directory. Otherwise create a token '
     '("discovery acl token create"), write its SecretID there, and run "discovery reload".'
 )
 
