@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import count
 from typing import Any
 
 import pytest
@@ -150,8 +151,10 @@ def test_live_settings_keep_their_values_while_the_token_hides_them(
         settings = discovery_client.LiveSettings(name, client)
         url = f"/v1/acl/policy/{server.http('GET', f'/v1/acl/policy/name/{name}')['ID']}"
         server.http("PUT", url, {"Name": name, "Rules": ""})
+        # A query that is already waiting may keep the former permissions, so each write ends one.
+        writes = (server.http("PUT", f"/v1/kv/{name}/color?flags={flags}", b"blue") for flags in count(1))
+        wait_for(lambda: next(writes) and "cannot update the settings" in caplog.text, "the warning")
         server.http("PUT", f"/v1/kv/{name}/color", b"red")
-        wait_for(lambda: "cannot update the settings" in caplog.text, "the warning")
         assert settings == {"color": "blue"}
         server.http("PUT", url, {"Name": name, "Rules": rules})
         wait_for(lambda: settings["color"] == "red", "the new value")
