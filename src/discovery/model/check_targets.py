@@ -103,6 +103,7 @@ def _parse_authority(authority: str) -> tuple[str, str, str]:
 
 
 def encode_name(name: str) -> str:
+    """Return a host name in ASCII. Raises `HttpError`."""
     try:
         return name if name.isascii() else name.encode("idna").decode()
     except UnicodeError:
