@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import pytest
 
@@ -104,7 +104,7 @@ def test_keys_that_change_after_the_preview_remain(server: Agent, run: Run, monk
             monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
             return True
 
-        def readline(self, size: int | None = -1, /) -> str:
+        def readline(self, size: int | None = -1, /) -> Any:
             for key in later:
                 server.put(key, b"later")
             return "yes\n"

@@ -65,7 +65,12 @@ def rotate(server: Server, token: TokenFile, method: str = "DELETE") -> None:
 async def test_watch_continues_with_the_new_token(server: Server, name: str, token: TokenFile, form: Any, method: str) -> None:
     server.http("PUT", f"/v1/kv/{name}", b"old")
     client = form(server.address, token_file=token.path)
-    before_blocking_query(client, lambda: (rotate(server, token, method), server.http("PUT", f"/v1/kv/{name}", b"new")))
+
+    def rotate_and_write() -> None:
+        rotate(server, token, method)
+        server.http("PUT", f"/v1/kv/{name}", b"new")
+
+    before_blocking_query(client, rotate_and_write)
     trees = client.kv.watch_prefix(name)
     for expected in ("old", "new"):
         assert (next(trees) if form is Client else await anext(trees))[name].text == expected

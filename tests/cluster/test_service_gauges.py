@@ -124,7 +124,7 @@ def test_flood_of_services_hides_no_outage(server: Agent) -> None:
     assert {name for name, value in down.items() if value} == {"old", "new"}
     assert read(server, "services_omitted") == {"": 4}
 
-    failure = {"Address": "192.0.2.1", "Check": {"Name": "off", "Status": "critical"}}
+    failure: dict[str, object] = {"Address": "192.0.2.1", "Check": {"Name": "off", "Status": "critical"}}
     register(server, *(failure | {"Node": f"f{number}"} for number in range(50)))
     assert read(server, "service_down")["old"] == 1
 

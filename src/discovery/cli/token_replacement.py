@@ -40,7 +40,7 @@ def replace_tokens(
         raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or the folder of an agent")
     tokens: dict[str, str | HostToken] = {shared[name]: name for name in names if name in shared}
     folders = [name for name in names if name not in shared]
-    tokens |= {token.secret: token for folder in folders if (token := own[folder])}
+    tokens |= {found.secret: found for folder in folders if (found := own[folder])}
     recovery = filter(None, (read_setting(Path(folder, "secrets.hcl"), "agent_recovery") for folder in folders))
     secrets, accessors = {secret: runtime.create_uuid() for secret in (*tokens, *recovery)}, []
     for secret, token in tokens.items():

@@ -82,6 +82,9 @@ class AgentContext(Protocol):
     def set_token(self, slot: str, secret: str) -> None:
         """Replace a token of this agent. Raises `DiscoveryError`."""
 
+    def list_tokens_from_api(self) -> list[str]:
+        """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""
+
     async def reload(self) -> None:
         """Read the configuration again. Raises `RequestFailed`."""
 

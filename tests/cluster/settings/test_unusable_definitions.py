@@ -1,7 +1,7 @@
 """A name that DNS cannot express, and a check that can never pass, are accepted with a warning wherever they are entered."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
@@ -12,7 +12,7 @@ from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
 SERVICE, CHECK, CATALOG = "/v1/agent/service/register", "/v1/agent/check/register", "/v1/catalog/register"
 NODE = {"Node": "ext", "Address": "10.0.0.1", "NodeMeta": {"external-node": "true"}}
 NO_LOOKUP, NO_PASS = "cannot be looked up in DNS", "can never pass"
-UNUSABLE_TARGETS = [
+UNUSABLE_TARGETS: Sequence[Mapping[str, object]] = [
     *(
         {"HTTP": url}
         for url in ("localhost:9001/", "/health", "ftp://a/", "http://", "http://a:x/", "http://a:70000", "http://a..b")
@@ -24,7 +24,7 @@ UNUSABLE_TARGETS = [
     {"TCP": "a:80/health"},
     {"TCP": "a:" + "9" * 100},
 ]
-USABLE_TARGETS = [
+USABLE_TARGETS: Sequence[Mapping[str, object]] = [
     *({"HTTP": url} for url in ("HTTP://a", "https://user:secret@[::1]:1/a?b", "http://:1/")),
     *({kind: each} for kind in ("TCP", "UDP", "GRPC", "H2PING") for each in ("a_b.c:1", ":1", "[::1]:65535", "a:ssh")),
     {"GRPC": "a:1/my.Service"},
@@ -51,7 +51,7 @@ def write_service(agent: Agent, name: str, *tags: str) -> list[str]:
     ]
 
 
-def write_check(agent: Agent, target: dict[str, object]) -> list[str]:
+def write_check(agent: Agent, target: Mapping[str, object]) -> list[str]:
     """Return the warning of each way to register a check. None of them runs."""
     own = {**target, "Name": "c", "Interval": "1h", "InitialDelay": "1000h"}
     stored = {"Node": "ext", "CheckID": "c", "Name": "c", "Definition": {**target, "Interval": "1h"}}

@@ -72,7 +72,7 @@ def _list_uses(options: Options) -> Iterator[_Use]:
         yield _Use(("default",), "Requests without a token fail")
     # Without either token, the lookup shows whether the anonymous one suffices.
     if options.ports.dns > 0 and (tokens.dns or tokens.default):
-        names = {CONSUL_SERVICE, *(each["Name"] for each in options.services if each.get("Name"))}
+        names = {CONSUL_SERVICE, *(str(each["Name"]) for each in options.services if each.get("Name"))}
         needs = [_Permission("node", "read", node), *(_Permission("service", "read", name) for name in sorted(names))]
         yield _Use(("dns", "default"), "DNS does not find what its token may not read", needs, level=Level.WARNING)
     if tokens.config_file_service_registration:
@@ -92,8 +92,10 @@ def _list_definition_uses(options: Options) -> Iterator[_Use]:
         effect = f"The {kind} does not reach the catalog"
         return _Use(_FILE_SLOTS, effect, [need], f"the {kind} {name}", definition.get("Token") or "")
 
+    services: Sequence[Mapping[str, Any]] = options.services
+    checks: Sequence[Mapping[str, Any]] = options.checks
     names = {}
-    for service in options.services:
+    for service in services:
         name = service.get("Name", "")
         service_id = service.get("ID") or name
         names[fold(service_id)] = name
@@ -101,7 +103,7 @@ def _list_definition_uses(options: Options) -> Iterator[_Use]:
         if (sidecar := (service.get("Connect") or {}).get("SidecarService")) is not None:
             need = _Permission("service", "write", sidecar.get("Name") or f"{name}-sidecar-proxy")
             yield describe("sidecar", f"of {service_id}", sidecar if sidecar.get("Token") else service, need)
-    for check in options.checks:
+    for check in checks:
         check_id = check.get("ID") or check.get("Name", "")
         if not check.get("ServiceID"):
             yield describe("check", check_id, check, _Permission("node", "write", options.node_name))
