@@ -104,3 +104,24 @@ def test_token_from_the_api_causes_no_false_alarm(client: Agent) -> None:
     client.http("PUT", f"/v1/agent/token/agent?token={ROOT}", {"Token": ""})
     assert list_errors(report) == []
     assert "not tried: acl.tokens.agent" in report["skipped tokens"]
+
+
+def test_recovery_that_the_servers_refuse_is_an_error(server: Agent, client: Agent) -> None:
+    diagnose(client, {})
+    token = server.http("PUT", f"/v1/acl/token?token={ROOT}", {"ServiceIdentities": [{"ServiceName": "pay"}]})
+    service = {"Name": "pay", "Check": {"CheckID": "beat", "TTL": "1h"}}
+    client.http("PUT", f"/v1/agent/service/register?token={token['SecretID']}", service)
+    try:
+        until(lambda: server.http("GET", f"/v1/health/checks/pay?token={ROOT}"), "the critical check in the catalog")
+        server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}?token={ROOT}")
+        client.http("PUT", f"/v1/agent/check/pass/beat?token={ROOT}")
+        report = examine(client, f"-token={ROOT}")
+        assert list_errors(report) == ["services"]
+        assert "pass at this agent, but not in the catalog: pay. Give each service a token" in report["error services"]
+
+        client.http("PUT", f"/v1/agent/service/register?token={ROOT}", service)
+        client.http("PUT", f"/v1/agent/check/pass/beat?token={ROOT}")
+        until(lambda: server.http("GET", f"/v1/health/service/pay?passing&token={ROOT}"), "the recovery in the catalog")
+        assert "ok services" in examine(client, f"-token={ROOT}")
+    finally:
+        client.http("PUT", f"/v1/agent/service/deregister/pay?token={ROOT}")

@@ -1,16 +1,17 @@
-"""Check that the catalog has the services of the agent, and that no proxy refuses all traffic."""
+"""Check that the catalog has the services of the agent and their recoveries, and that no proxy refuses all traffic."""
 
 import time
 from typing import Final
 
 from discovery.cli.client import RequestError
 from discovery.model.identifiers import fold
+from discovery.model.records import PASSING
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _SYNC_SECONDS: Final = 1.0
-"""Time that a new service gets to reach the catalog."""
+"""Time that a new service or result gets to reach the catalog."""
 
 
 def check_services(target: Target) -> Findings:
@@ -39,19 +40,23 @@ def _check_registrations(target: Target) -> Findings:
     local = _list_local(target)
     if local and not target.may_read_node():
         local = set()
-    if missing := _find_missing(target, node, local):
+    missing, outdated = _find_missing(target, node, local), _find_outdated(target, node, local)
+    if missing or outdated:
         time.sleep(_SYNC_SECONDS)
-        missing = _find_missing(target, node, missing & _list_local(target))
+        missing, outdated = _find_missing(target, node, missing & _list_local(target)), _find_outdated(target, node, outdated)
+    action = 'The log of the agent has the reason, after "failed to sync changes".'
+    if target.has_acls:
+        action = (
+            "Give each service a token with service:write: register it again with one, or, for a file, set its token or "
+            "acl.tokens.config_file_service_registration, and reload. "
+            'The log of the agent has the reason, after "blocked by ACLs" or "failed to sync changes".'
+        )
     if missing:
-        action = 'The log of the agent has the reason, after "failed to sync changes".'
-        if target.has_acls:
-            action = (
-                "Give each service a token with service:write, in its definition or in "
-                "acl.tokens.config_file_service_registration, and reload. "
-                'The log of the agent has the reason, after "blocked by ACLs" or "failed to sync changes".'
-            )
         yield Finding(Level.ERROR, f"Services of this agent are not in the catalog: {format_names(missing)}.", action)
-    elif local:
+    if outdated:
+        text = f"Checks of these services pass at this agent, but not in the catalog: {format_names(outdated)}."
+        yield Finding(Level.ERROR, text, action)
+    if local and not missing and not outdated:
         yield Finding(Level.OK, f"Services of this agent in the catalog: {len(local)}.")
     if target.has_acls and total > len(local):
         text = f"The token may not read {total - len(local)} of the agent's services."
@@ -68,3 +73,14 @@ def _find_missing(target: Target, node: str, service_ids: set[str]) -> set[str]:
     entry = target.client.get(f"/v1/catalog/node/{node}").json() or {}
     registered = set(map(fold, entry.get("Services") or ()))
     return {each for each in service_ids if fold(each) not in registered}
+
+
+def _find_outdated(target: Target, node: str, service_ids: set[str]) -> set[str]:
+    """Return those of the services that have a check which passes at the agent, but not in the catalog."""
+    if not service_ids:
+        return set()
+    checks = target.client.get("/v1/agent/checks").json().values()
+    passing = {fold(each["CheckID"]): each["ServiceID"] for each in checks if each["Status"] == PASSING}
+    stored = target.client.get(f"/v1/health/node/{node}").json() or []
+    failing = {fold(each["CheckID"]) for each in stored if each["Status"] != PASSING}
+    return service_ids & {passing[each] for each in failing & passing.keys()}
