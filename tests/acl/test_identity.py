@@ -57,6 +57,12 @@ def test_refusal_of_anonymous_request_explains_the_token() -> None:
     )
 
 
+@pytest.mark.parametrize("resource", [ACL, KEYRING])
+@pytest.mark.parametrize("access", [Access.READ, WRITE])
+def test_refusal_does_not_suggest_to_open_secrets_to_all_clients(resource: str, access: Access) -> None:
+    assert "grant it" not in refusal(identity(accessor=ANONYMOUS_ACCESSOR), resource, access)
+
+
 def test_refusal_by_a_denying_rule_suggests_no_other_rule() -> None:
     assert refusal(identity('key "a" { policy = "deny" }'), KEY, WRITE, "a").endswith('(a rule for key "a" denies it)')
     assert refusal(identity('operator = "deny"'), OPERATOR, WRITE).endswith("(a rule for operator denies it)")

@@ -10,7 +10,7 @@ from discovery.model.errors import DiscoveryError
 
 from .authorizer import ALLOW_ALL, Authorizer
 from .decision_log import DecisionLog
-from .permissions import ACL, AGENT, SESSION, Access, Permission
+from .permissions import ACL, AGENT, KEYRING, SESSION, Access, Permission
 from .rules import granting_rule, quote
 
 ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
@@ -129,8 +129,8 @@ class Identity(msgspec.Struct, frozen=True):
         if self.is_anonymous:
             sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
             token = ""
-            if missing.resource == ACL:
-                # No advice: this rule would open the access control lists to all clients.
+            if missing.resource in (ACL, KEYRING):
+                # No advice: this rule would open the access control lists or the gossip keys to all clients.
                 return PermissionDenied(f"Permission denied: {sentence}")
         else:
             sentence = f"token with AccessorID '{self.accessor_id}' {lacks}"
