@@ -171,7 +171,27 @@ def test_overwrite_derives_all_shared_secrets_from_one_file(capsys: pytest.Captu
         assert text in output
     assert INIT(["-overwrite", "-dc=dc2", "b"]) == 0
     # The servers of the first datacenter have also learned the address of the second.
-    assert {name for name, data in read_all().items() if data != expected[name]} == {f"{host}/server.hcl" for host in SERVERS}
+    files = {name: data for name, data in read_all().items() if not name.startswith("replaced_")}
+    assert {name for name, data in files.items() if data != expected[name]} == {f"{host}/server.hcl" for host in SERVERS}
+
+
+def test_overwrite_saves_secrets_that_only_a_replaced_file_has(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT([*SERVERS]) == 0
+    original = read_all()
+    edits = {
+        "operator/management.token": b"newer\n",
+        "client/secrets.hcl": original["client/secrets.hcl"].replace(b"  tokens {", b'  tokens {\n    default = "mine"'),
+    }
+    for number, (name, data) in enumerate(edits.items(), 1):
+        Path(name).write_bytes(data)
+        Path(SERVERS[0], "secrets.hcl").write_bytes(b"# A comment\n" + original[f"{SERVERS[0]}/secrets.hcl"])
+        assert INIT(["-overwrite", *SERVERS]) == 0
+        copy = Path(f"replaced_{number}", name)
+        assert str(copy) in capsys.readouterr().err
+        assert stat.S_IMODE(copy.stat().st_mode) == 0o600
+        assert copy.read_bytes() == data
+        assert Path(name).read_bytes() == original[name]
+        assert not Path(f"replaced_{number}", SERVERS[0]).exists()
 
 
 def test_named_client_has_its_own_node_name_and_token(capsys: pytest.CaptureFixture[str]) -> None:

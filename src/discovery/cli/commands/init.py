@@ -10,6 +10,7 @@ Each run is for one datacenter. The first run creates the primary one, and a run
 """
 
 import ipaddress
+import itertools
 import os
 import re
 import sys
@@ -198,6 +199,8 @@ def _init(args: Arguments) -> None:
     # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
     earlier = _list_tokens(record)
     write_new_files(new)
+    if former:
+        _save_unknown_secrets({path: settings[path] for path in replaced}, former)
     if (args.flag("overwrite") or cluster.datacenter not in datacenters.values()) and former not in (None, record):
         replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
     elif current != former:
@@ -524,6 +527,26 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
         record = msgspec.structs.replace(record, promoted=cluster.datacenter)
     authority, files = open_authority(cluster.domain, may_create=former is None)
     return record, authority, files | {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
+
+
+def _save_unknown_secrets(replacements: Files, former: _Record) -> None:
+    """Copy each file of secrets that would lose a line which is not derived from `former`. It may be the only copy of a token."""
+    known = [secret.encode() for secret in (former.gossip_key, *former.tokens.values())]
+    folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
+    copies = {}
+    for path, data in replacements.items():
+        if path.name == "secrets.hcl" or path.suffix == ".token":
+            old = read_file(str(path), "Error comparing")
+            lost = set(map(bytes.strip, old.splitlines())) - set(map(bytes.strip, data.splitlines()))
+            if any(line and not line.startswith(b"#") and not any(secret in line for secret in known) for line in lost):
+                copies[folder / path] = old
+    write_new_files(copies)
+    if copies:
+        print(
+            f"Warning: these files had values that {RECORD_FILE} lacks, and were saved: {' '.join(map(str, copies))}."
+            f" Move what you still need to {RECORD_FILE} or to a file of your own, and then delete {folder}.",
+            file=sys.stderr,
+        )
 
 
 def _read_record() -> _Record:
