@@ -1,4 +1,4 @@
-"""`status`: the first page of the web interface in a terminal. The servers rate the services, also if no agent serves pages.
+"""`status`: the first page of the web interface in a terminal. The servers rate the services, even if no agent serves pages.
 
 With a name, it prints the agent's explanation of why that service is or is not in DNS.
 """

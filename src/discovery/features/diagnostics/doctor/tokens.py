@@ -140,7 +140,7 @@ def _try_token(target: Target, options: Options, use: _Use) -> Finding:
 
 
 def _find_missing(target: Target, secret: str, use: _Use) -> list[_Permission]:
-    """Return the permissions that a token lacks. Raise `StatusError` if it is unknown, also if it needs none."""
+    """Return the permissions that a token lacks. Raise `StatusError` if it is unknown, even if it needs none."""
     client, missing = target.client.with_token(secret), []
     for start in range(0, len(use.needs) or 1, MAX_AUTHORIZATIONS):
         needs = use.needs[start : start + MAX_AUTHORIZATIONS]
