@@ -104,10 +104,15 @@ class Servers:
             self._start_agent(server)
         until(lambda: self.write("ready") and all(self.has_key(server, "ready") for server in self.all), "a first write", 90)
 
-    def start_client(self, settings: str = "") -> Agent:
-        client = Agent(self._folder, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS} {settings}")
+    def launch_client(self, settings: str = "", *flags: str) -> Agent:
+        """Start a client agent without waiting for it."""
+        client = Agent(self._folder, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS} {settings}", *flags)
         self._clients.append(client)
         self._start_agent(client)
+        return client
+
+    def start_client(self, settings: str = "", *flags: str) -> Agent:
+        client = self.launch_client(settings, *flags)
         until(lambda: client.http("GET", f"/v1/catalog/node/{client.name}"), "the client agent to join", 60)
         return client
 

@@ -131,8 +131,8 @@ def harden(run: Run) -> str:
     return f"{HARDENED} {files}"
 
 
-def create_token(leader: Agent) -> str:
-    until(lambda: leader.http("PUT", "/v1/acl/policy", {"Name": "load", "Rules": RULES}), "the ACL system")
+def create_token(leader: Agent, rules: str = RULES) -> str:
+    until(lambda: leader.http("PUT", "/v1/acl/policy", {"Name": "load", "Rules": rules}), "the ACL system")
     return str(leader.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "load"}]})["SecretID"])
 
 
