@@ -31,6 +31,8 @@ class Figure(NamedTuple):
     unit: str
     discovery: float
     consul: float
+    release: str
+    """Release of Consul."""
 
     @property
     def ratio(self) -> str:
@@ -45,8 +47,9 @@ class Figure(NamedTuple):
 def read_figures(path: Path, run: str | None = None) -> list[Figure]:
     """Return the figures that have a value for Consul, of one run or of a file without runs."""
     results = json.loads(path.read_text())
-    rows = (results["runs"][run] if run else results)["figures"]
-    return [Figure(row["figure"], row["unit"], row["discovery"], row["consul"]) for row in rows if "consul" in row]
+    results = results["runs"][run] if run else results
+    rows = (row for row in results["figures"] if "consul" in row)
+    return [Figure(row["figure"], row["unit"], row["discovery"], row["consul"], results["consul"]) for row in rows]
 
 
 def draw_charts() -> dict[str, str]:
@@ -68,14 +71,19 @@ def _draw(title: str, figures: list[Figure]) -> str:
     has_one_scale = len({figure.unit for figure in figures}) == 1
     largest = max(max(figure.discovery, figure.consul) for figure in figures)
     note = "Three servers and the load share two cores." if has_one_scale else "Each row has its own scale."
+    releases = " and ".join(dict.fromkeys(figure.release for figure in figures))
+    # The legend ends at the right margin.
+    legend = _WIDTH - 26 - _CHARACTER_WIDTH * len(f"Consul {releases}")
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{height}" viewBox="0 0 {_WIDTH} {height}" role="img">',
         f"<title>{escape(title)}</title><style>{_STYLE}</style>",
         f'<rect class="background" width="{_WIDTH}" height="{height}" rx="6"/>',
         f'<text class="title" x="16" y="27">{escape(title)}</text>',
         f'<text x="16" y="48">{note}</text>',
-        '<rect class="discovery" x="530" y="38" width="11" height="11"/><text x="546" y="48">discovery</text>',
-        '<rect class="consul" x="634" y="38" width="11" height="11"/><text x="650" y="48">Consul 1.8.7</text>',
+        f'<rect class="discovery" x="{legend - 120}" y="38" width="11" height="11"/>'
+        f'<text x="{legend - 104}" y="48">discovery</text>',
+        f'<rect class="consul" x="{legend - 16}" y="38" width="11" height="11"/>'
+        f'<text x="{legend}" y="48">Consul {releases}</text>',
     ]
     left = 32 + _CHARACTER_WIDTH * max(len(figure.label) for figure in figures)
     for row, figure in enumerate(figures):

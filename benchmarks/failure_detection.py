@@ -33,6 +33,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from .compare.comparison import print_release
+
 SERVERS, CLIENTS = 3, 3
 HTTP_PORT, DNS_PORT, SERVICE_PORT = 8500, 8600, 7000
 POLL_INTERVAL = 0.005
@@ -220,6 +222,8 @@ def main() -> None:
     failures = given.failures.split(",")
     if unknown := set(failures) - set(FAILURES):
         parser.error(f"unknown failures: {', '.join(unknown)}")
+    if given.consul:
+        print_release("consul", shlex.split(given.consul))
     results = {
         name: measure(name, command, given.net, given.rounds, failures)
         for name, command in (("consul", given.consul), ("discovery", given.discovery))

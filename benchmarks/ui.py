@@ -5,7 +5,7 @@
 Each system runs alone, as one server on loopback. One page is real. The other open pages only repeat its requests, because a
 hundred pages would measure the browser. At the end, our server starts again as `traced_agent` to find its longest callback.
 With `--history-rows`, it then has a history of that size, and the timeline of a service with 200 instances is measured too.
-Needs `chromium` in PATH. Consul is left out unless it is in PATH or `--consul` names it.
+Needs `chromium` in PATH. Consul is that of scripts/get-peers, unless `--consul` names another one. '' leaves it out.
 """
 
 import argparse
@@ -24,7 +24,9 @@ import aiohttp
 from playwright.async_api import Browser, Page, async_playwright
 from tests.cluster.agents import HTTP_PORT, Agent, until
 from tests.features.ui.past import HISTORY, register_wide_service, write_many_rows
+from tests.transport.peers import find
 
+from .compare.comparison import print_release
 from .forwarded_writes import read_processor_seconds
 from .loop_callbacks import register, registration, trace
 
@@ -323,8 +325,10 @@ async def main() -> None:
     parser.add_argument("--instances", type=int, default=40_000)
     parser.add_argument("--pages", type=int, default=100)
     parser.add_argument("--history-rows", type=int, default=0)
-    parser.add_argument("--consul", default=shutil.which("consul"), metavar="PROGRAM")
+    parser.add_argument("--consul", default=find("consul"), metavar="PROGRAM")
     options = parser.parse_args()
+    if options.consul:
+        print_release("consul", [options.consul])
     chromium = shutil.which("chromium") or parser.error("chromium is not in PATH, install it")
     async with (
         async_playwright() as playwright,

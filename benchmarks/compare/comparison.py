@@ -100,6 +100,10 @@ def read_release(program: Sequence[str]) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"(\d+)\.(\d+)\.(\d+)", output)[0]))
 
 
+def print_release(peer: str, program: Sequence[str]) -> None:
+    print(f"{peer}: release {'.'.join(map(str, read_release(program)))}", flush=True)
+
+
 def export_commit(commit: str, folder: Path) -> list[str]:
     """Write the source of a commit into `folder`, and return the program that runs it with this interpreter."""
     archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
@@ -121,7 +125,7 @@ def select_programs(options: argparse.Namespace, folder: Path) -> dict[str, list
     else:
         programs = {peer: shlex.split(program) for peer in ("consul", "etcd") if (program := getattr(options, peer, None))}
         for peer, program in programs.items():
-            print(f"{peer}: release {'.'.join(map(str, read_release(program)))}", flush=True)
+            print_release(peer, program)
     if options.discovery:
         programs["discovery"] = shlex.split(options.discovery)
     if not programs:

@@ -2,9 +2,9 @@
 
 In the jobs whose names end in _churn, a writer changes up to 100 checks and 100 keys a second meanwhile.
 
-With --hardened, the servers use TLS and ACLs, block some endpoints, and have request limits above the load. Consul
-1.8.7 has neither request limits nor an audit log. wrk uses HTTPS and a token with a policy. DNS, the writer and the preparation
-use the default token of the agents, without TLS.
+With --hardened, the servers use TLS and ACLs, block some endpoints, and have request limits above the load. Consul has no
+audit log, and no request limits before release 1.15. wrk uses HTTPS and a token with a policy. DNS, the writer and the
+preparation use the default token of the agents, without TLS.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from tests.transport.certificates import Authority
 
 from benchmarks.measuring import Load
 
-from .comparison import Run, compare, create_parser
+from .comparison import Run, compare, create_parser, read_release
 from .jobs import HTTPS_PORT, Job, add_job_options, create_dns_job, create_http_job, run_jobs
 from .servers import Servers
 
@@ -156,7 +156,7 @@ def measure(run: Run) -> None:
 def measure_servers(run: Run, settings: str) -> None:
     keys, services = count_data(run)
     with Servers(run.system, run.program, run.folder, settings=settings) as servers:
-        if run.options.hardened and run.system == "discovery":
+        if run.options.hardened and (run.system == "discovery" or read_release(run.program) >= (1, 15)):
             for server in servers.all:
                 server.flags += (f"-hcl={REQUEST_LIMITS}",)
         servers.start()
