@@ -1,14 +1,11 @@
 """Measures what thousands of blocking queries cost one server, and how soon they receive a change.
 
-    python -m benchmarks.watchers --discovery ".venv/bin/discovery" [--consul PATH] [--watchers 10000]
-        [--changes 10] [--net 127.0.42] [--json FILE]
-
 Each system runs one server process on loopback, one system after the other. A tenth of the watchers queries the health of one
 service (half of them with `?passing`). The others query keys, prefixes, missing keys, unregistered services, services, nodes and
-checks of their own, and one in a hundred queries the list of all services. Printed for each system:
+checks of their own, and one in a hundred queries the list of all services. Figures of each round:
 
   write       milliseconds of one write, without watchers and with all of them
-  woken       responses caused by writes to data that no watcher queries
+  woken       responses caused by writes to data that no watcher queries, without those of the list of all services
   delivered   milliseconds from a change of the service until its last watcher has received the whole response
   re-armed    milliseconds until the server has accepted the next query of all of them
   delayed     longest duration of another request during the change, milliseconds
@@ -17,7 +14,6 @@ checks of their own, and one in a hundred queries the list of all services. Prin
   memory      memory of the server for each watcher, KiB, and what remains after all have disconnected
 """
 
-import argparse
 import contextlib
 import http.client
 import json
@@ -26,22 +22,21 @@ import os
 import re
 import resource
 import select
-import shlex
 import socket
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
+
+from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
 
 from benchmarks.measuring import read_cpu_seconds
 
-HTTP_PORT = 8500
+from .comparison import Run, compare, create_parser
+from .servers import Servers, get_pid, read_mebibytes
+
 TIMEOUT = 60.0
 WRITES = 400
 INSTANCES = 5
@@ -49,10 +44,7 @@ DISCONNECT_TIME = 5.0
 """Seconds for the server to notice that all watchers have disconnected."""
 PER_ADDRESS = 500
 """Watchers with the same source address."""
-SETTINGS = """
-limits { http_max_conns_per_client = 15000 }
-telemetry { prometheus_retention_time = "1h" }
-"""
+SETTINGS = 'log_level = "warn" telemetry { prometheus_retention_time = "1h" }'
 _LENGTH = re.compile(rb"\r\ncontent-length: (\d+)", re.IGNORECASE)
 _INDEX = re.compile(rb"\r\nx-consul-index: (\d+)", re.IGNORECASE)
 
@@ -76,32 +68,17 @@ SERVICE = ("service, passing", "service")
 
 
 class Server:
-    """One server process; `command` starts the program and takes Consul's arguments."""
+    """Running server, and one open connection to it."""
 
-    def __init__(self, command: str, address: str, folder: Path) -> None:
-        self.address = address
-        (folder / "settings.hcl").write_text(SETTINGS)
-        with (folder / "log").open("wb") as log:
-            self.process = subprocess.Popen(
-                [*shlex.split(command), "agent", "-server", "-bootstrap", "-node=server", "-log-level=warn", f"-bind={address}",
-                 f"-client={address}", f"-data-dir={folder / 'data'}", f"-config-file={folder / 'settings.hcl'}"],
-                stdout=log, stderr=log,
-            )  # fmt: skip
-        self._connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=TIMEOUT)
-
-    def ready(self) -> None:
-        until(lambda: self.get("/v1/status/leader"), "a leader")
-        until(lambda: self.get("/v1/catalog/service/consul"), "the server in its catalog")
+    def __init__(self, agent: Agent) -> None:
+        self.address, self._agent = agent.address, agent
+        self._connection = http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=TIMEOUT)
 
     def request(self, method: str, path: str, body: object = None) -> bytes:
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        try:
-            self._connection.request(method, path, data)
-            response = self._connection.getresponse()
-            answer = response.read()
-        except OSError:
-            self._connection.close()
-            raise
+        self._connection.request(method, path, data)
+        response = self._connection.getresponse()
+        answer = response.read()
         if response.status != 200:
             raise OSError(f"{method} {path}: {response.status} {answer[:200]!r}")
         return answer
@@ -123,28 +100,14 @@ class Server:
 
     def cpu(self) -> float:
         """Return the processor time since the start, in seconds."""
-        return read_cpu_seconds(self.process.pid)
+        return read_cpu_seconds(get_pid(self._agent))
 
-    def memory(self) -> int:
-        """Return the resident memory in bytes."""
-        return int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1]) * resource.getpagesize()
+    def memory(self) -> float:
+        """Return the resident memory in KiB."""
+        return read_mebibytes(self._agent, "VmRSS") * 1024
 
     def connections(self) -> int:
-        return len(os.listdir(f"/proc/{self.process.pid}/fd"))
-
-    def stop(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-
-def until(probe: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError, ValueError):
-            if probe():
-                return
-        time.sleep(0.05)
-    raise SystemExit(f"waited {TIMEOUT:.0f} s for {what}")
+        return len(os.listdir(f"/proc/{get_pid(self._agent)}/fd"))
 
 
 # --- Watchers --------------------------------------------------------------------------------------------------------
@@ -173,13 +136,13 @@ class Watcher:
         """Read the received bytes, and return whether the response is complete."""
         data = self.sock.recv(1 << 18)
         if not data:
-            raise SystemExit(f"the server closed the connection of a watcher of {self._target}")
+            raise EOFError(f"the server closed the connection of a watcher of {self._target}")
         self._buffer += data
         head = self._buffer.find(b"\r\n\r\n") + 4
         if head < 4 or not self._is_complete(head):
             return False
         if self._buffer[9:12] not in (b"200", b"404") or (index := _INDEX.search(self._buffer, 0, head)) is None:
-            raise SystemExit(f"{self._target}: {self._buffer[:300]!r}")
+            raise OSError(f"{self._target}: {self._buffer[:300]!r}")
         self.index = int(index[1])
         self.responses += 1
         self.responded_at = time.monotonic()
@@ -201,10 +164,11 @@ class WatcherPool:
         self.responded: set[Watcher] = set()
         self._poll = select.epoll()
 
-    def connect(self, server: str, net: str, size: int) -> None:
+    def connect(self, server: str, size: int) -> None:
+        sources = [fresh_address() for _ in range(size // PER_ADDRESS + 2)]
         for kind, (target, share) in SHARES.items():
             for number in range(round(size * share)):
-                source = f"{net}.{10 + len(self.watchers) // PER_ADDRESS}"
+                source = sources[len(self.watchers) // PER_ADDRESS]
                 watcher = Watcher(server, source, kind, target.format(number))
                 self.watchers[watcher.sock.fileno()] = watcher
                 self._poll.register(watcher.sock, select.EPOLLIN)
@@ -243,7 +207,7 @@ class WatcherPool:
         deadline = time.monotonic() + TIMEOUT
         while not probe():
             if time.monotonic() > deadline:
-                raise SystemExit(f"waited {TIMEOUT:.0f} s for {what}")
+                raise TimeoutError(f"waited {TIMEOUT:.0f} s for {what}")
             self.read(0.05)
 
     def disconnect(self) -> None:
@@ -349,93 +313,61 @@ def change_service(server: Server, pool: WatcherPool, number: int) -> tuple[floa
     return delivered * 1e3, (time.monotonic() - started) * 1e3
 
 
-def measure(name: str, command: str, net: str, size: int, changes: int) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory(prefix=f"watchers-{name}-") as folder:
-        server = Server(command, f"{net}.1", Path(folder))
-        try:
-            server.ready()
-            populate(server, size)
-            return measure_server(server, net, size, changes)
-        except SystemExit:
-            print((Path(folder) / "log").read_text(errors="replace")[-2000:], file=sys.stderr)
-            raise
-        finally:
-            server.stop()
+def measure(run: Run) -> None:
+    with Servers(run.system, run.program, run.folder, size=1, settings=SETTINGS) as servers:
+        servers.start()
+        server = Server(servers.all[0])
+        until(lambda: server.get("/v1/catalog/service/consul"), "the server in its catalog")
+        populate(server, run.options.watchers)
+        measure_server(run, server, run.options.watchers)
 
 
-def measure_server(server: Server, net: str, size: int, changes: int) -> dict[str, Any]:
+def measure_server(run: Run, server: Server, size: int) -> None:
     unrelated_writes(server, 0, int)
-    alone = unrelated_writes(server, WRITES, int)
+    run.add("write without watchers: median ms", statistics.median(unrelated_writes(server, WRITES, int)))
     memory, handles = server.memory(), server.connections()
     pool = WatcherPool()
-    pool.connect(server.address, net, size)
+    pool.connect(server.address, size)
     pool.read_for(1)
-    per_watcher = (server.memory() - memory) / 1024 / size
+    run.add("memory: KiB for each watcher", (server.memory() - memory) / size)
     pool.repeats_queries = True
     before, cpu = pool.responses(), server.cpu()
-    watched = unrelated_writes(server, 2 * WRITES, pool.read)
+    run.add("write with all watchers: median ms", statistics.median(unrelated_writes(server, 2 * WRITES, pool.read)))
     pool.read_for(1)
-    woken, writes_cpu = pool.responses() - before, server.cpu() - cpu
+    run.add("write with all watchers: CPU ms", (server.cpu() - cpu) * 1e3 / WRITES)
+    woken = pool.responses() - before
+    run.add(f"woken by {WRITES} writes: watchers of all services", woken.pop("all services", 0))
+    run.add(f"woken by {WRITES} writes: other watchers", woken.total())
     with other_client(server.address) as other:
         pool.read_for(0.5)
-        spent, times, delayed, reads_per_change = [], [], [], []
-        for number in range(changes):
-            # The export of the metrics costs more than the change, so it comes before the other measurements begin.
-            reads = server.reads()
-            other.longest()
-            cpu = server.cpu()
-            times.append(change_service(server, pool, number))
-            delayed.append(other.longest() * 1e3)
-            pool.read_for(0.2)
-            spent.append((server.cpu() - cpu) * 1e3)
-            reads_per_change.append(server.reads() - reads)
+        samples = [sample_change(server, pool, other, number) for number in range(run.options.changes)]
+    for name in samples[0]:
+        run.add(f"{name}, median", statistics.median(sample[name] for sample in samples))
+        run.add(f"{name}, worst", max(sample[name] for sample in samples))
     pool.disconnect()
     time.sleep(DISCONNECT_TIME)
-    return {
-        "write alone": alone,
-        "write watched": watched,
-        "woken": dict(woken),
-        "writes' CPU": writes_cpu * 1e3 / WRITES,
-        "delivered": [delivered for delivered, _ in times],
-        "re-armed": [armed for _, armed in times],
-        "delayed": delayed,
-        "CPU": spent,
-        "reads": reads_per_change,
-        "memory": per_watcher,
-        "memory left": (server.memory() - memory) / 1024 / size,
-        "connections left": max(server.connections() - handles, 0),
-    }
+    run.add("after the disconnect: KiB for each watcher", (server.memory() - memory) / size)
+    run.add("after the disconnect: connections", max(server.connections() - handles, 0))
 
 
-def format_times(values: Sequence[float]) -> str:
-    return f"{statistics.median(values):.1f} ({max(values):.1f})"
+def sample_change(server: Server, pool: WatcherPool, other: OtherClient, number: int) -> dict[str, float]:
+    # The export of the metrics costs more than the change, so it comes before the other measurements begin.
+    reads = server.reads()
+    other.longest()
+    cpu = server.cpu()
+    delivered, armed = change_service(server, pool, number)
+    sample = {"delivered: ms": delivered, "re-armed: ms": armed, "delayed: ms": other.longest() * 1e3}
+    pool.read_for(0.2)
+    return sample | {"CPU: ms": (server.cpu() - cpu) * 1e3, "reads": server.reads() - reads}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--consul"), parser.add_argument("--discovery"), parser.add_argument("--json")
-    parser.add_argument("--watchers", type=int, default=10_000), parser.add_argument("--changes", type=int, default=10)
-    parser.add_argument("--net", default="127.0.42")
-    given = parser.parse_args()
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    results = {
-        name: measure(name, command, given.net, given.watchers, given.changes)
-        for name, command in (("consul", given.consul), ("discovery", given.discovery))
-        if command
-    }
-    print(f"{given.watchers} watchers; median (worst)".ljust(44) + "".join(f"{name:>24s}" for name in results))
-    for key in ("write alone", "write watched", "delivered", "re-armed", "delayed", "CPU"):
-        print(f"{key}, ms".ljust(44) + "".join(f"{format_times(result[key]):>24s}" for result in results.values()))
-    print("reads".ljust(44) + "".join(f"{format_times(result['reads']):>24s}" for result in results.values()))
-    for key in ("writes' CPU", "memory", "memory left", "connections left"):
-        print(key.ljust(44) + "".join(f"{result[key]:>24.2f}" for result in results.values()))
-    print(f"woken by {WRITES} unrelated writes".ljust(44) + "".join(f"{sum(r['woken'].values()):>24d}" for r in results.values()))
-    for name, result in results.items():
-        for kind, count in result["woken"].items():
-            print(f"  {name}: {kind}: {count}", file=sys.stderr)
-    if given.json:
-        Path(given.json).write_text(json.dumps(results, indent=1))
+    parser = create_parser(__doc__)
+    parser.add_argument("--watchers", type=int, default=10_000, help="Number of blocking queries.")
+    parser.add_argument("--changes", type=int, default=12, help="Number of changes in a round.")
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    compare(parser.parse_args(), measure)
 
 
 if __name__ == "__main__":
