@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.cli.client import _create_tls_context
+from discovery.cli.endpoint import TlsFiles
+
 from .programs import TIMEOUT_SECONDS, FakeAgent, Result, run, start
 
 KEYS_REQUEST = "GET /v1/kv/?keys=&separator=%2F"
@@ -202,6 +205,14 @@ def test_https_is_configured_by_environment_variables(tls_agent: FakeAgent, cert
     wrong = run_query(tls_agent.address, CONSUL_HTTP_SSL="maybe")
     assert (wrong.code, wrong.out) == (1, "")
     assert "could not parse CONSUL_HTTP_SSL" in wrong.err
+
+
+@pytest.mark.parametrize("verify", [True, False])
+def test_only_verification_loads_the_certificates_of_the_system(
+    verify: bool, certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificates / "consul-agent-ca.pem"))
+    assert bool(_create_tls_context(TlsFiles(verify=verify)).get_ca_certs()) == verify
 
 
 def test_client_certificate_is_sent(certificates: Path, loopback_address: str) -> None:

@@ -430,7 +430,8 @@ def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
 
 def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
     try:
-        if files.ca_file or files.ca_path:
+        # Loading the certificates of the system takes long, and without verification they have no effect.
+        if files.ca_file or files.ca_path or not files.verify:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
                 context.load_verify_locations(certificates)
