@@ -1,5 +1,6 @@
 """An agent starts with few libraries, and loads the others outside its event loop."""
 
+import os
 import re
 import subprocess
 import sys
@@ -20,6 +21,15 @@ LIBRARIES_AT_START = {"hcl", "hpack", "httptools", "msgpack", "msgspec", "multid
 """Each further library delays every start. Consider `tasks.load_module` before adding one."""
 SMALL_LIBRARIES = {"dnslib", "re2"}
 """Small libraries that the event loop may import."""
+SHORT_COMMANDS = (
+    "kv get key",
+    "members",
+    "catalog services",
+    "services register -name=web",
+    "operator raft list-peers",
+    "version",
+)
+"""Commands that scripts call often. Imports take most of their time."""
 GRPC_PORT = 8502
 
 
@@ -55,15 +65,24 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
     assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} - SMALL_LIBRARIES == LIBRARIES_AT_START
 
 
-def test_kv_get_loads_few_modules(agent: Agent) -> None:
+def list_modules_of_command(agent: Agent, command: str) -> set[str]:
+    """Run a command, which must succeed and print something, and return the modules that it has imported."""
+    environment = {**os.environ, "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}"}
+    result = subprocess.run(
+        [*agent.program, *command.split()], env=environment, capture_output=True, text=True, check=True, timeout=TIMEOUT_SECONDS
+    )
+    assert result.stdout
+    return set(re.findall(r"imported (\S+)", result.stderr))
+
+
+@pytest.mark.parametrize("command", SHORT_COMMANDS)
+def test_short_command_loads_few_modules(agent: Agent, command: str) -> None:
     assert agent.put("key", b"value")
-    command = [*agent.program, "kv", "get", f"-http-addr={agent.address}:{HTTP_PORT}", "key"]
-    result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT_SECONDS)
-    assert result.stdout == "value\n"
-    packages = set(re.findall(r"imported (\w+)", result.stderr))
-    assert packages & packages_distributions().keys() == {"discovery"}
-    assert not packages & {"asyncio", "dataclasses", "inspect", "logging"}
-    assert set(re.findall(r"imported discovery\.(\w+)", result.stderr)) == {"__main__", "cli", "model"}
+    modules = list_modules_of_command(agent, command)
+    assert modules & packages_distributions().keys() == {"discovery"}
+    assert not modules & {"asyncio", "dataclasses", "inspect", "logging", "subprocess"}
+    assert {module.split(".")[1] for module in modules if module.startswith("discovery.")} == {"__main__", "cli", "model"}
+    assert ("http.client" in modules) == (command != "version")
 
 
 def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.cli.client import Client, RequestError, StatusError
 from discovery.model.error_kinds import ErrorKind
-from discovery.model.server_members import RELEASE_TAG
+from discovery.model.release import RELEASE_TAG
 
 _OLDER_RELEASES: Final = ("0.2.", "0.3.")
 _HAS_LEFT: Final = 3

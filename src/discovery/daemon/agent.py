@@ -35,6 +35,7 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
+from discovery.model.release import COMPATIBLE_VERSION
 from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.external_files import load_local_files
@@ -64,7 +65,6 @@ from .forwarding.client import ClientMode
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
-from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 from .lookups import LookupDelegate
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory

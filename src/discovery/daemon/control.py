@@ -9,6 +9,7 @@ from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import Coordinate
+from discovery.model.release import COMPATIBLE_VERSION
 from discovery.model.requests import EventFireRequest
 
 from . import info
@@ -43,7 +44,7 @@ class Control:
             "NodeID": self.node_id,
             "Revision": __version__,
             "Server": self.server,
-            "Version": info.COMPATIBLE_VERSION,
+            "Version": COMPATIBLE_VERSION,
         }
 
     def debug_config(self) -> Mapping[str, object]:

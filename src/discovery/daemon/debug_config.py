@@ -16,9 +16,8 @@ from discovery.config.secrets import hide_secrets
 from discovery.model.duration import Duration
 from discovery.model.identifiers import join_host_port
 from discovery.model.naming import go_name
+from discovery.model.release import COMPATIBLE_VERSION
 from discovery.model.value_types import ValueType
-
-from .info import COMPATIBLE_VERSION
 
 _SAME_NAME: Final = """
     auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration autopilot.last_contact_threshold

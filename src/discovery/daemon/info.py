@@ -7,11 +7,9 @@ import threading
 
 from discovery import __version__
 from discovery.model.agent import LocalServices
+from discovery.model.release import COMPATIBLE_VERSION
 
 from . import open_files
-
-COMPATIBLE_VERSION = "1.16.4"
-"""Consul release with which this agent is compatible. Clients use it to choose their behaviour."""
 
 
 def agent_section(local: LocalServices) -> dict[str, str]:

@@ -21,6 +21,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import Redactor
+from discovery.model.release import COMPATIBLE_VERSION
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
@@ -34,7 +35,6 @@ from .agent import Agent
 from .errors import StartFailed
 from .garbage_collection import configure_collector
 from .identity import IdentityError
-from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 
 _log = logging.getLogger(__name__)

@@ -25,13 +25,13 @@ from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import Address, ServerId, expand_wildcard
 from discovery.model.records import AGENT_META_KEY, AutopilotConfig, Locality
+from discovery.model.release import COMPATIBLE_VERSION, RELEASE_TAG
 from discovery.model.server_members import (
     CAPABILITIES_TAG,
     CONNECT_CA_TAG,
     ENTRY_INTENTIONS_TAG,
     EXTERNAL_CHECKS_TAG,
     RECONNECT_TIMEOUT_TAG,
-    RELEASE_TAG,
 )
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
@@ -41,7 +41,6 @@ from discovery.telemetry import LogOptions
 from discovery.transport.listeners.options import Listener
 
 from . import open_files
-from .info import COMPATIBLE_VERSION
 
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
 _UNIX: Final = "unix://"

@@ -20,9 +20,8 @@ CONNECT_CA_TAG: Final = "ca"
 ENTRY_INTENTIONS_TAG: Final = "ft_si"
 """Gossip tag of servers that offer intentions as configuration entries. Consul's secondary datacenters copy them only then."""
 
-RELEASE_TAG: Final = "release"
 CAPABILITIES_TAG: Final = "features"
-"""Gossip tags with an agent's release and the names of its capabilities. Consul has no such tags."""
+"""Gossip tag with the names of an agent's capabilities. Consul has no such tag."""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""

@@ -11,7 +11,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, get_status, get_type, is_json, print_json, print_result
 from discovery.cli.values import compile_pattern
 from discovery.model.identifiers import join_host_port
-from discovery.model.server_members import RELEASE_TAG
+from discovery.model.release import RELEASE_TAG
 
 _NO_MEMBERS_EXIT_CODE: Final = 2
 

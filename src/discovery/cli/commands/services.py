@@ -2,22 +2,18 @@
 
 import sys
 from collections.abc import Callable
-from pathlib import Path
+from importlib import import_module
 from typing import Any, Final
 
-from discovery.cli.action import Action, Group
+from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.other_node import create_node_client
 from discovery.cli.output import FORMAT, is_json, print_json
-from discovery.config.load import read_services
-from discovery.config.read import FORMATS
-from discovery.config.tree import ConfigError
 
 from .services_drain import DRAIN
-from .services_zombies import ZOMBIES
 
 
 def _register(args: Arguments) -> None:
@@ -68,16 +64,9 @@ def _warn(text: str) -> None:
 
 def _read_files(names: tuple[str, ...], warn: Callable[[str], object] = lambda text: None) -> list[dict[str, Any]]:
     """Return the service definitions of all files. An error in any file ends the command before the first request."""
-    return [service for name in names for service in _read_path(Path(name), warn)]
-
-
-def _read_path(path: Path, warn: Callable[[str], object]) -> list[dict[str, Any]]:
-    if path.is_file() and path.suffix.removeprefix(".") not in FORMATS:
-        print(f"skipping file {path}, extension must be .hcl or .json", file=sys.stderr)
-    try:
-        return read_services(path, warn)
-    except ConfigError as error:
-        raise CommandError(f"Error: {error}") from None
+    # That module loads the configuration package, which would double the time of a registration by flags.
+    files = import_module("discovery.cli.service_files")
+    return [service for name in names for service in files.read_definitions(name, warn)]
 
 
 def _create_from_flags(args: Arguments) -> dict[str, Any]:
@@ -152,7 +141,7 @@ SERVICES: Final = Group(
             examples=("-id=web",),
         ),
         "drain": DRAIN,
-        "zombies": ZOMBIES,
+        "zombies": LazyCommand("services_zombies:ZOMBIES", "Lists instances whose registration may be left over"),
     },
     examples=("services register -name=web -port=8080", "services register web.hcl", "services deregister -id=web"),
 )

@@ -9,7 +9,7 @@ from discovery.config.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
 from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
 from discovery.daemon.certificates import read_certificates
-from discovery.model.server_members import RELEASE_TAG
+from discovery.model.release import RELEASE_TAG
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
 from .findings import Finding, Findings, Level

@@ -1,0 +1,9 @@
+"""Releases that an agent reports. Short commands such as `version` need them, so this module imports no library."""
+
+from typing import Final
+
+COMPATIBLE_VERSION: Final = "1.16.4"
+"""Consul release with which this agent is compatible. Clients use it to choose their behaviour."""
+
+RELEASE_TAG: Final = "release"
+"""Gossip tag with an agent's own release. Consul has no such tag."""
