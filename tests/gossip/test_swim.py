@@ -378,6 +378,15 @@ def test_send_failure_triggers_indirect_pings_immediately() -> None:
     assert len(filter_by_type(rig.take_sent(), IndirectPing)) == 2
 
 
+def test_rounds_of_gossip_pause_until_there_is_a_message() -> None:
+    rig = Rig(timing=replace(LAN, probe_interval=1e6, push_pull_interval=1e6))
+    rig.receive(alive("n2"))
+    rig.run(5)
+    assert rig.swim.deadline() > rig.now + LAN.gossip_interval
+    rig.receive(alive("n3"))
+    assert filter_by_type(rig.run(LAN.gossip_interval), Alive)
+
+
 def test_late_tick_postpones_all_deadlines() -> None:
     rig = Rig(timing=replace(LAN, push_pull_interval=1e6))
     for number in range(2, 8):

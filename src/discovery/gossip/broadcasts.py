@@ -28,11 +28,14 @@ class BroadcastQueue:
     """Broadcast queue of one protocol layer.
 
     `get_transmit_limit` returns how often each message is sent. Above `capacity`, the queue drops the message with the most
-    transmissions.
+    transmissions. `on_added` is called with the current time for each new message.
     """
 
-    def __init__(self, get_transmit_limit: Callable[[], int], capacity: int = 4096) -> None:
+    def __init__(
+        self, get_transmit_limit: Callable[[], int], on_added: Callable[[float], None] = lambda _: None, capacity: int = 4096
+    ) -> None:
         self._get_transmit_limit = get_transmit_limit
+        self._on_added = on_added
         self._capacity = capacity
         self._queue: list[_Entry] = []
         self._named: dict[str, _Entry] = {}
@@ -54,6 +57,7 @@ class BroadcastQueue:
         if name is not None:
             self._replace(name, entry, now)
         insort(self._queue, entry)
+        self._on_added(now)
         if len(self._queue) > self._capacity:
             self._drop(self._queue[-1], now)
 

@@ -212,7 +212,7 @@ class Serf:
             rng=rng,
             now=now,
         )
-        self._intent_queue, self._query_queue, self._event_queue = (BroadcastQueue(self.swim.retransmit_limit) for _ in range(3))
+        self._intent_queue, self._query_queue, self._event_queue = (self.swim.create_queue() for _ in range(3))
         self.has_left = False
         """Whether `leave` is complete."""
 

@@ -327,7 +327,9 @@ class Swim:
         self._delegate = delegate
         self._timers = timers
         self._rng = rng
-        self._queue = BroadcastQueue(self.retransmit_limit)
+        self._queue = self.create_queue()
+        self._gossip_phase: float | None = None
+        """Time of a round of gossip, while the rounds pause because there is nothing to send. Otherwise None."""
         self._packets: list[Packet] = []
         self._streams: list[OutboundStream] = []
         self._warnings: list[GossipWarning] = []
@@ -484,6 +486,10 @@ class Swim:
             self._handle_dead(dead, now)
             on_finished(now)
 
+    def create_queue(self) -> BroadcastQueue:
+        """Return a new queue for broadcasts. A message that is added to it starts the rounds of gossip."""
+        return BroadcastQueue(self.retransmit_limit, self._resume_gossip)
+
     def retransmit_limit(self) -> int:
         return retransmit_limit(self._timing.retransmit_mult, len(self.members))
 
@@ -515,8 +521,11 @@ class Swim:
         self._broadcast(self.local_node.name, self.local_node.to_alive_message(), now)
 
     def _gossip(self, now: float) -> None:
-        self._call_later(self._timing.gossip_interval, self._gossip, now)
+        next_round = self._call_later(self._timing.gossip_interval, self._gossip, now)
         if not len(self._queue) and not self._delegate.has_broadcasts():
+            # An idle agent must not wake up five times a second only to find empty queues.
+            next_round.cancel()
+            self._gossip_phase = now
             return
         for node in self.members.sample(self._timing.gossip_nodes, partial(self._is_gossip_target, now)):
             messages = self._take_gossip(self._codec.capacity - COMPOUND_OVERHEAD, now)
@@ -524,6 +533,12 @@ class Swim:
                 return
             data = self._codec.encode(messages, crc=node.protocol_max >= _CRC_MIN_VERSION)
             self._packets.append(Packet(data, node.address))
+
+    def _resume_gossip(self, now: float) -> None:
+        """End a pause of the rounds. The next round is at the time at which it would have been without the pause."""
+        if self._gossip_phase is not None:
+            self._call_later((self._gossip_phase - now) % self._timing.gossip_interval, self._gossip, now)
+            self._gossip_phase = None
 
     def _is_gossip_target(self, now: float, node: Node) -> bool:
         if node is self.local_node:
