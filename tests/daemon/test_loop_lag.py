@@ -7,7 +7,8 @@ from typing import cast
 
 import pytest
 
-from discovery.daemon.agent import LAG_INTERVAL_SECONDS, LAG_WARNING_SECONDS, LoopLagMonitor
+from discovery.daemon.loop_lag import LAG_INTERVAL_SECONDS, LAG_WARNING_SECONDS, LoopLagMonitor
+from discovery.tasks import runtime
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import Delays
 
@@ -33,7 +34,7 @@ class FakeLoop:
 
 def test_blocked_event_loop_is_measured_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     loop, sample = FakeLoop(), Sample()
-    LoopLagMonitor(cast(asyncio.AbstractEventLoop, loop), sample, Delays()).start()
+    LoopLagMonitor(cast(asyncio.AbstractEventLoop, loop), sample, Delays(), is_server=True).start()
     with caplog.at_level(logging.WARNING):
         loop.run_timer(late=0.0)
         assert caplog.text == ""
@@ -42,3 +43,21 @@ def test_blocked_event_loop_is_measured_and_logged(caplog: pytest.LogCaptureFixt
     assert "event loop was blocked" in caplog.text
     assert caplog.records[0].__dict__["fields"] == {"lag": "350ms"}
     assert loop.due == pytest.approx(loop.now + LAG_INTERVAL_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("is_server", "share", "late", "count"),
+    [(False, 0.001, 0, 10), (False, 0.05, 0, 100), (False, 0.001, 0.025, 80), (True, 0, 0, 100)],
+)
+def test_only_an_idle_client_measures_once_a_second(
+    monkeypatch: pytest.MonkeyPatch, is_server: bool, share: float, late: float, count: int
+) -> None:
+    loop, measurements = FakeLoop(), 0
+    monkeypatch.setattr(runtime, "thread_time", lambda: share * loop.now)
+    LoopLagMonitor(cast(asyncio.AbstractEventLoop, loop), Sample(), Delays(), is_server=is_server).start()
+    loop.run_timer(late)
+    end = loop.now + 10
+    while loop.now < end - 0.001:
+        loop.run_timer(late)
+        measurements += 1
+    assert measurements == count

@@ -45,8 +45,7 @@ from discovery.storage.force_configuration import can_vote
 from discovery.storage.replacement import set_aside
 from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
 from discovery.tasks.response_memory import get_response_memory
-from discovery.telemetry import Logs, Metrics, Sample, fields
-from discovery.telemetry.delays import Delays
+from discovery.telemetry import Logs, Metrics, fields
 from discovery.telemetry.statsd import export_metrics
 from discovery.transport.grpc.calls import StreamHandler
 from discovery.transport.grpc.server import GrpcServer
@@ -67,6 +66,7 @@ from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .keyring import KeyringError
 from .lookups import LookupDelegate
+from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
 from .preflight import check_configuration, check_data_dir
@@ -85,9 +85,6 @@ _COORDINATES_PER_SECOND: Final = 64.0
 """Updates of coordinates that all agents send together, at most."""
 _POLL_SECONDS: Final = 0.5
 _VERIFICATION_KEYS: Final = ("verify_incoming", "verify_outgoing", "verify_server_hostname", "ca_file", "ca_path")
-LAG_INTERVAL_SECONDS: Final = 0.1
-LAG_WARNING_SECONDS: Final = 0.25
-"""Lag from which a warning is logged: half of the leader's lease at `raft_multiplier = 1`."""
 
 
 class SystemdNotifier:
@@ -134,40 +131,6 @@ class SystemdNotifier:
                 sender.sendto(message.encode(), address)
         except OSError as error:
             _log.warning("cannot notify systemd, check NOTIFY_SOCKET", extra=fields(socket=self._address, error=error))
-
-
-class LoopLagMonitor:
-    """Timer that is due every `LAG_INTERVAL_SECONDS` and records in `sample` and `delays` how late the event loop runs it.
-
-    All parts of the agent share one event loop. If it is blocked for long, Raft and gossip miss their deadlines.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample, delays: Delays) -> None:
-        self._loop = loop
-        self._sample = sample
-        self._delays = delays
-        self._due = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self) -> None:
-        self._due = self._loop.time() + LAG_INTERVAL_SECONDS
-        self._timer = self._loop.call_at(self._due, self._on_timer)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_timer(self) -> None:
-        lag = max(0.0, self._loop.time() - self._due)
-        self.start()
-        self._sample.observe(lag)
-        now = runtime.monotonic()
-        self._delays.add(now - lag, now)
-        if lag >= LAG_WARNING_SECONDS:
-            _log.warning(
-                "event loop was blocked, check whether this machine is short of CPU or memory",
-                extra=fields(lag=f"{lag * 1000:.0f}ms"),
-            )
 
 
 async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig], reload: Callable[[], Awaitable[None]]) -> None:
@@ -369,7 +332,7 @@ class Agent:
         metrics.usage = get_scheduler().usage
         metrics.start(loop)
         self._cleanup.callback(metrics.stop)
-        loop_lag = LoopLagMonitor(loop, metrics.loop_lag, metrics.loop_delays)
+        loop_lag = LoopLagMonitor(loop, metrics.loop_lag, metrics.loop_delays, is_server=self.options.server)
         loop_lag.start()
         self._cleanup.callback(loop_lag.stop)
         memory_limit = MemoryLimitMonitor(loop, lambda: self.finish(1))

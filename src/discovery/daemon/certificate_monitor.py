@@ -12,6 +12,7 @@ from discovery.config.read import read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.model.certificate_roles import is_authority
 from discovery.tasks import keep_running, runtime, start_task
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Gauge, Metrics, fields
 from discovery.transport.tls import BEGIN_CERTIFICATE
 
@@ -19,7 +20,6 @@ from .certificates import Certificates
 
 _log = logging.getLogger(__name__)
 
-_POLL_SECONDS: Final = 1.0
 _REPORT_SECONDS: Final = 24 * 3600.0
 _DAY_SECONDS: Final = 24 * 3600.0
 WARNING_DAYS: Final = 30.0
@@ -108,7 +108,7 @@ class CertificateMonitor:
             if current != reported or runtime.monotonic() >= next_report:
                 await self._report(*current)
                 reported, next_report = current, runtime.monotonic() + _REPORT_SECONDS
-            await asyncio.sleep(_POLL_SECONDS)
+            await sleep_until_tick()
             found = await asyncio.to_thread(read_file_versions, files)
             # An operator may copy a certificate and its key one after the other, so wait until no file changes any more.
             if found == previous and found not in (self._certificates.files, unusable):

@@ -15,6 +15,7 @@ import sys
 from typing import Final, NamedTuple
 
 from discovery.tasks import runtime
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.process_memory import read_resident_bytes, release_free_memory
 
@@ -98,7 +99,7 @@ async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERV
     """Collect all generations whenever the heap has grown, and return the free memory to the system. Run until cancelled."""
     schedule = CollectionSchedule(measure_heap(), runtime.monotonic())
     while True:
-        await asyncio.sleep(interval_seconds)
+        await sleep_until_tick(interval_seconds)
         before, started = measure_heap(), runtime.monotonic()
         if not schedule.is_due(before, started):
             continue

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.tasks import runtime
+from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import fields
 from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE, read_memory_limit, read_resident_bytes
 
@@ -63,10 +64,13 @@ class MemoryLimitMonitor:
         self._loop = loop
         self._on_exhausted = on_exhausted
         self._read_available = read_available
+        self._has_limit = True
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(INTERVAL_SECONDS, self._on_timer)
+        now = self._loop.time()
+        # Most agents have no limit. They only look for one that is set later, with `prlimit`, and that is not urgent.
+        self._timer = self._loop.call_at(now + INTERVAL_SECONDS if self._has_limit else find_next_tick(now), self._on_timer)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -75,6 +79,7 @@ class MemoryLimitMonitor:
     def _on_timer(self) -> None:
         self.start()
         available = self._read_available()
+        self._has_limit = available is not None
         if available is None or available >= RESERVE_BYTES:
             return
         self.stop()

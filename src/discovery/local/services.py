@@ -40,6 +40,7 @@ from discovery.model.service_rules import CONNECT_PROXY
 from discovery.model.sizes import require_sizes
 from discovery.model.support import find_service_gaps, refuse_added_protections
 from discovery.tasks import BackgroundTasks, keep_running, runtime
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -744,7 +745,7 @@ class LocalState:
 
     async def _reap_forever(self) -> None:
         while True:
-            await asyncio.sleep(REAP_INTERVAL_SECONDS)
+            await sleep_until_tick(REAP_INTERVAL_SECONDS)
             self._reap(asyncio.get_running_loop().time())
 
     def _reap(self, now: float) -> None:

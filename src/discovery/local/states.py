@@ -4,7 +4,6 @@ The result of a TTL check is valid until the TTL expires, as in Consul. The resu
 restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is valid after a reboot of the machine.
 """
 
-import asyncio
 import errno
 import logging
 import zlib
@@ -15,6 +14,7 @@ from typing import Final
 from discovery.model.definitions import CheckSpec
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
 
 from .persist import RegistrationStore, SavedHeartbeat, SavedState
@@ -107,7 +107,7 @@ class CheckStates:
 
     async def save_heartbeats_forever(self) -> None:
         while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
+            await sleep_until_tick(HEARTBEAT_SECONDS)
             self.save_heartbeat()
 
 

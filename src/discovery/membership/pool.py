@@ -52,6 +52,7 @@ from discovery.model.limits import ClientQuota
 from discovery.model.records import Coordinate
 from discovery.model.server_members import CLUSTER_TAG
 from discovery.tasks import BackgroundTasks, Guard, OrderedSet, runtime
+from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import Metrics, fields
 
 from .allowed_networks import AllowedNetworks
@@ -97,7 +98,6 @@ _REJOIN_INTERVAL_SECONDS: Final = 30.0
 _JOIN_DELAY_SECONDS: Final = 0.3
 """Time for which a join waits for one address before it also contacts the next one."""
 _MAX_RECONNECTS: Final = 16
-_METRICS_INTERVAL_SECONDS: Final = 1.0
 _WARNINGS_INTERVAL_SECONDS: Final = 10.0
 _WARNINGS_PER_INTERVAL: Final = 20
 
@@ -243,7 +243,7 @@ class GossipPool:
             raise
         loop.add_reader(udp.fileno(), self._on_readable)
         core.start(runtime.monotonic())
-        self._update_metrics(PoolMetrics(core, self._metrics))
+        self._update_metrics(loop, PoolMetrics(core, self._metrics))
         self._process_output()
         if rejoin:
             self.rejoin()
@@ -590,7 +590,8 @@ class GossipPool:
             self._on_event(event)
 
     def _schedule_flush(self) -> None:
-        if self._snapshot is not None and self._flush_handle is None:
+        snapshot = self._snapshot
+        if snapshot is not None and self._flush_handle is None and snapshot.has_changes(self._require_core().clocks()):
             self._flush_handle = asyncio.get_running_loop().call_later(_FLUSH_INTERVAL_SECONDS, self._flush_snapshot)
 
     def _flush_snapshot(self) -> None:
@@ -598,10 +599,8 @@ class GossipPool:
         if self._snapshot is not None:
             self._snapshot.flush(self._require_core().clocks())
 
-    def _update_metrics(self, pool_metrics: PoolMetrics) -> None:
-        self._metrics_handle = asyncio.get_running_loop().call_later(
-            _METRICS_INTERVAL_SECONDS, self._update_metrics, pool_metrics
-        )
+    def _update_metrics(self, loop: asyncio.AbstractEventLoop, pool_metrics: PoolMetrics) -> None:
+        self._metrics_handle = loop.call_at(find_next_tick(loop.time()), self._update_metrics, loop, pool_metrics)
         pool_metrics.update()
 
     async def _run_stream(self, stream: OutboundStream, reopen: Callable[[Address], OutboundStream] | None) -> OutboundStream:

@@ -36,6 +36,10 @@ class SnapshotFile:
     def record(self, event: Event) -> None:
         self._pending += self.content.record(event)
 
+    def has_changes(self, clocks: tuple[int, int, int]) -> bool:
+        """Return whether `flush` would write something."""
+        return bool(self._pending) or clocks != tuple(self.content.clocks.values())
+
     def flush(self, clocks: tuple[int, int, int]) -> None:
         """Write the recorded lines and the changed clocks."""
         self._pending += self.content.record_clocks(clocks)

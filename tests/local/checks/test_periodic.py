@@ -9,11 +9,12 @@ import pytest
 import uvloop
 
 from discovery.local.checks.damping import Damping, Thresholds
-from discovery.local.checks.periodic import Periodic, Schedule
+from discovery.local.checks.periodic import TICK_SECONDS, Periodic, Schedule
 from discovery.local.checks.result import Probe, Publish, Result, Tail, truncate
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.tasks.ticks import round_up_to_tick
 from tests.local.helpers import now, simulate
 
 P, W, C = "passing", "warning", "critical"
@@ -85,12 +86,17 @@ def periodic(
     return Periodic(probe, Schedule(interval, delay), damping.filter, publish, rng, asyncio.create_task)
 
 
+def predict_first_delay(seed: int, interval: float = 10.0) -> float:
+    """Return the seconds until the first run of a check that starts now."""
+    return round_up_to_tick(now() + random.Random(seed).random() * (interval - TICK_SECONDS), TICK_SECONDS) - now()
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_first_run_is_random_and_runs_never_overlap(seed: int) -> None:
     async def scenario() -> None:
         probe, published = SlowProbe(25.0), []
         check = periodic(probe, 10.0, seed, lambda *result: published.append(result))
-        begin, delay = now(), random.Random(seed).random() * 10
+        begin, delay = now(), predict_first_delay(seed)
         check.start()
         await asyncio.sleep(delay + 80)
         check.stop()
@@ -147,6 +153,38 @@ def test_checks_registered_together_are_spread_over_interval() -> None:
         assert delays[-1] > 8
         for check in checks:
             check.stop()
+
+    simulate(scenario())
+
+
+def test_checks_of_an_agent_share_ten_wake_ups_a_second() -> None:
+    async def scenario() -> None:
+        probes = [SlowProbe(0.001) for _ in range(200)]
+        checks = [periodic(probe, 1 + seed / 333, seed) for seed, probe in enumerate(probes)]
+        for check in checks:
+            check.start()
+        await asyncio.sleep(10)
+        for check in checks:
+            check.stop()
+        assert 90 <= len({round(time, 4) for probe in probes for time in probe.started}) <= 101
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_run_is_a_whole_tick_later_than_its_schedule(seed: int) -> None:
+    async def scenario() -> None:
+        rng, probe = random.Random(seed), SlowProbe(0.01)
+        await asyncio.sleep(rng.random())
+        interval = rng.uniform(1, 5)
+        begin, check = now(), periodic(probe, interval, seed)
+        check.start()
+        await asyncio.sleep(100 * interval)
+        check.stop()
+        assert len(probe.started) >= 99
+        assert probe.started[0] <= begin + interval
+        for number, time in enumerate(probe.started):
+            assert -0.003 < time - (probe.started[0] + number * interval) < TICK_SECONDS
 
     simulate(scenario())
 
@@ -235,7 +273,7 @@ def test_run_on_demand_does_not_change_schedule() -> None:
     async def scenario() -> None:
         probe, published = ScriptedProbe("ppcp"), []
         check = periodic(probe, 10.0, 3, lambda *result: published.append(result[0]))
-        begin, delay = now(), random.Random(3).random() * 10
+        begin, delay = now(), predict_first_delay(3)
         check.start()
         await asyncio.sleep(delay + 12)
         requested_at = now()
@@ -255,7 +293,7 @@ def test_run_on_demand_starts_after_its_request() -> None:
         probe = SlowProbe(3.0)
         check = periodic(probe, 10.0, 1)
         check.start()
-        await asyncio.sleep(random.Random(1).random() * 10 + 0.1)
+        await asyncio.sleep(predict_first_delay(1) + 0.1)
         assert probe.running
         requested_at = now()
         await check.run_now()

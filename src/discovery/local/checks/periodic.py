@@ -3,11 +3,15 @@
 The first run is at a random point of the interval, so that checks that are registered together do not run together. Runs never
 overlap. After a short run, the next one starts one interval after its start, so that thousands of checks stay spread out. After a
 run that took half of the interval or more, the next one starts one interval after its end.
+
+Runs start at ticks (`tasks/ticks.py`), so that the checks of an agent share its wake-ups. That delays a run by less than
+`TICK_SECONDS`. The delays do not add up, because the schedule continues from the time at which the run was due.
 """
 
 import asyncio
 import random
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -15,8 +19,11 @@ from discovery.model.definitions import MIN_INTERVAL_SECONDS
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PASSING
 from discovery.tasks import Guard, cancel_task
+from discovery.tasks.ticks import round_up_to_tick
 
 from .result import Probe, Publish, Result, Spawn, critical_on_failure, internal_error
+
+TICK_SECONDS: Final = 0.1
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -49,7 +56,7 @@ class Periodic:
         self._rng = rng
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
-        self._run_requested = asyncio.Event()
+        self._wake_up = asyncio.Event()
         self._waiting: list[asyncio.Future[Result]] = []
 
     def start(self) -> None:
@@ -65,15 +72,15 @@ class Periodic:
         """Return the result of a run that starts after this call. Raises `RequestFailed` if the check is stopped before."""
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._waiting.append(future)
-        self._run_requested.set()
+        self._wake_up.set()
         return await future
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        due = loop.time() + self._delay + self._rng.random() * self._interval
+        due = round_up_to_tick(loop.time() + self._delay + self._rng.random() * (self._interval - TICK_SECONDS), TICK_SECONDS)
         await self._run_early()
         while True:
-            on_demand = await self._wait_for_request(due)
+            on_demand = await self._wait_for_request(round_up_to_tick(due, TICK_SECONDS))
             # Requests that arrive during the run get the result of the next one.
             waiting = len(self._waiting)
             self._handle_result(await self._run_probe(), waiting)
@@ -97,16 +104,14 @@ class Periodic:
 
     async def _wait_for_request(self, due: float) -> bool:
         """Wait until `due`. Return early, with True, if `run_now` requests a run."""
-        self._run_requested.clear()
-        if self._waiting:
-            return True
-        try:
-            async with asyncio.timeout_at(due):
-                await self._run_requested.wait()
-        except TimeoutError:
-            # Do not compare the clock with `due`: the timers of uvloop may be early by a fraction of a millisecond.
-            return False
-        return True
+        if not self._waiting:
+            self._wake_up.clear()
+            timer = asyncio.get_running_loop().call_at(due, self._wake_up.set)
+            try:
+                await self._wake_up.wait()
+            finally:
+                timer.cancel()
+        return bool(self._waiting)
 
     def _handle_result(self, result: Result, waiting: int) -> None:
         """Publish `result`, and return it to the first `waiting` requests."""
