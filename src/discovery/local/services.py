@@ -46,7 +46,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_config import CentralConfig
 from .checks.factory import CheckEnvironment, create_probe, create_runner
-from .checks.http import HttpClient
 from .checks.periodic import Periodic
 from .checks.result import Probe
 from .checks.ttl import TtlCheck
@@ -112,7 +111,6 @@ class LocalState:
         self._rng = rng
         self._store = RegistrationStore(data_dir)
         self._states = CheckStates(self._store, wall_clock)
-        self._http = HttpClient()
         self._registry = Registry(settings.datacenter)
         self._exposed = ExposedChecks(self._registry, self._store.ports, lambda: self._settings)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
@@ -157,7 +155,6 @@ class LocalState:
             _stop_runner(entry.runner)
         await self._tasks.cancel_all()
         self._states.save_heartbeat()
-        await self._http.close()
 
     def reconfigure(self, settings: Settings) -> None:
         """Use `settings` for all later registrations and check results."""
@@ -481,7 +478,6 @@ class LocalState:
             delegate=self._delegate,
             tokens=self._settings.tokens,
             rng=self._rng,
-            http=self._http,
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,
             reroute=self._exposed.reroute,

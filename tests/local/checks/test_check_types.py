@@ -16,7 +16,7 @@ from aiohttp import web
 
 from discovery.local.checks import program
 from discovery.local.checks.docker import DockerProbe
-from discovery.local.checks.http import HttpClient, HttpProbe
+from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.result import Result
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
@@ -55,11 +55,7 @@ def _app(handler: Handler) -> web.Application:
 
 
 async def http_check(spec: CheckSpec, *, timeout: float = TIMEOUT, limit: int = 4096) -> Result:
-    client = HttpClient()
-    try:
-        return await HttpProbe(spec, client, timeout, limit).run()
-    finally:
-        await client.close()
+    return await HttpProbe(spec, timeout, limit).run()
 
 
 # --- HTTP ------------------------------------------------------------------------------------------------------------
@@ -161,10 +157,9 @@ async def test_https_check_uses_certificate_of_agent(tmp_path: Path) -> None:
     agent = AgentTls(ca_files=(authority.file,), cert_file=certificate, key_file=key)
     try:
         for tls, expected in ((agent, "passing"), (AgentTls(ca_files=(authority.file,)), "critical"), (None, "critical")):
-            client, spec = HttpClient(), CheckSpec(http=url, tls_server_name="server.test")
-            result = await HttpProbe(spec, client, TIMEOUT, 100, TlsContexts(tls).context(spec)).run()
+            spec = CheckSpec(http=url, tls_server_name="server.test")
+            result = await HttpProbe(spec, TIMEOUT, 100, TlsContexts(tls).context(spec)).run()
             assert result.status == expected, result.output
-            await client.close()
         assert result.output.startswith(f'Get "{url}": x509: ')
     finally:
         await runner.cleanup()

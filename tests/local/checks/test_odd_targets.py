@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from discovery.local.checks.grpc import GrpcProbe
-from discovery.local.checks.http import HttpClient, HttpProbe
+from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.http2 import H2PingProbe
+from discovery.local.checks.http_proxy import find_proxy
 from discovery.local.checks.http_request import create_request
-from discovery.local.checks.http_session import find_proxy
 from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.check_targets import parse_url
@@ -166,12 +166,11 @@ async def test_odd_address_connects(address: str) -> None:
 
 
 async def test_invalid_server_name_is_critical() -> None:
-    context, client = ssl.create_default_context(), HttpClient()
+    context = ssl.create_default_context()
     async with run_target() as target:
         spec = CheckSpec(http=target.fill("https://127.0.0.1:PORT"), tls_server_name="a..b")
-        assert (await HttpProbe(spec, client, TIMEOUT, 10, context).run()).status == "critical"
+        assert (await HttpProbe(spec, TIMEOUT, 10, context).run()).status == "critical"
         assert (await TcpProbe(target.fill("127.0.0.1:PORT"), TIMEOUT, context, "a..b").run()).status == "critical"
-    await client.close()
 
 
 # --- Proxies ---------------------------------------------------------------------------------------------------------
@@ -199,11 +198,10 @@ async def test_https_check_uses_a_tunnel(monkeypatch: pytest.MonkeyPatch, tmp_pa
         await writer.start_tls(served)
         await target.handle(reader, writer)
 
-    client, context = HttpClient(), ssl.create_default_context(cafile=authority.file)
+    context = ssl.create_default_context(cafile=authority.file)
     async with tcp_server(handle) as address:
         monkeypatch.setenv("HTTPS_PROXY", f"http://u:p@{address}")
-        result = await HttpProbe(CheckSpec(http="https://a.test/?%2F"), client, TIMEOUT, 10, context).run()
-    await client.close()
+        result = await HttpProbe(CheckSpec(http="https://a.test/?%2F"), TIMEOUT, 10, context).run()
     assert result == ("passing", "HTTP GET https://a.test/?%2F: 200 OK Output: ok")
     assert heads[0].startswith(b"CONNECT a.test:443 ")
     assert b"Proxy-Authorization: Basic dTpw\r\n" in heads[0]

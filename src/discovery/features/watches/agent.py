@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from zlib import crc32
 
 from discovery.daemon.features import AgentContext
-from discovery.local.checks.http import HttpClient, HttpProbe
+from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.program import run_program
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
@@ -55,7 +55,6 @@ class HttpSender:
     """Client for all HTTP handlers. It trusts the certificate authorities of the system."""
 
     def __init__(self) -> None:
-        self._client = HttpClient()
         self._tls = TlsContexts()
 
     async def send(self, handler: HttpHandler, index: int, result: str) -> str:
@@ -69,13 +68,10 @@ class HttpSender:
             tls_skip_verify=handler.tls_skip_verify,
         )
         context = await asyncio.to_thread(self._tls.context, request)
-        outcome = await HttpProbe(request, self._client, handler.timeout_seconds, _OUTPUT_BYTES, context).run()
+        outcome = await HttpProbe(request, handler.timeout_seconds, _OUTPUT_BYTES, context).run()
         if outcome.status != PASSING:
             raise HandlerFailed(outcome.output)
         return outcome.output
-
-    async def close(self) -> None:
-        await self._client.close()
 
 
 @asynccontextmanager
@@ -119,7 +115,6 @@ class WatchRunner:
         finally:
             await self._watches.cancel_all()
             await self._handlers.cancel_all()
-            await self._http.close()
 
     async def _run(self, watch: Watch) -> None:
         # A handler from before a reload must not overwrite the work of a later one.

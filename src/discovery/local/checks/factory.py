@@ -21,7 +21,6 @@ from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
-from .http import SESSION_MODULE, HttpClient, HttpProbe
 from .periodic import Periodic, Schedule
 from .ports import TcpProbe, UdpProbe
 from .result import Probe, Publish, Result, Spawn, critical
@@ -32,12 +31,12 @@ from .ttl import TtlCheck
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
 _LIBRARY_MODULES: Final = {
-    "http": SESSION_MODULE,
+    "http": f"{__package__}.http",
     "docker": f"{__package__}.docker",
     "grpc": f"{__package__}.grpc",
     "h2ping": f"{__package__}.http2",
 }
-"""Modules that need aiohttp or h2, which are slow to import, by check type."""
+"""Modules that import further libraries, which would delay the start, by check type."""
 _TIMEOUT: Final = Duration.from_seconds(10)
 _SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
 
@@ -52,7 +51,6 @@ class CheckEnvironment(msgspec.Struct):
     delegate: Delegate
     tokens: TokenSlots
     rng: random.Random
-    http: HttpClient
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
     spawn: Spawn
@@ -140,7 +138,7 @@ def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
     match check_type:
         case "http":
             # Plain HTTP may be redirected to HTTPS.
-            return late(lambda _, context: HttpProbe(spec, environment.http, timeout, limit, context), tls=True)
+            return late(lambda module, context: module.HttpProbe(spec, timeout, limit, context), tls=True)
         case "tcp" if spec.tcp_use_tls:
             return late(lambda _, context: TcpProbe(spec.tcp, timeout, context, name), tls=True)
         case "tcp":

@@ -1,67 +1,85 @@
 """HTTP checks: status 2xx is passing, 429 is a warning, and everything else is critical."""
 
-from __future__ import annotations
-
+import asyncio
 import ssl as tls
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.model.check_targets import HttpError
 from discovery.model.definitions import CheckSpec
+from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import hide_credentials
-from discovery.tasks import load_module
 
+from .http_connection import HttpConnection
+from .http_proxy import find_proxy
+from .http_request import REDIRECTS, Request, create_request, encode_tunnel_request
+from .http_response import Head
+from .open_connection import address_rule
 from .result import Result, Tail, critical, passing, warning
 
-if TYPE_CHECKING:
-    import aiohttp
-
-
-SESSION_MODULE: Final = f"{__package__}.http_session"
-"""Module that the first request imports. It is slow to import, because it needs aiohttp."""
+_MAX_REQUESTS: Final = 10
 _TOO_MANY_REQUESTS: Final = 429
-
-
-class HttpClient:
-    """Client session that all HTTP checks share. The first request creates it."""
-
-    def __init__(self) -> None:
-        self._session: aiohttp.ClientSession | None = None
-
-    async def fetch(self, spec: CheckSpec, context: tls.SSLContext | None, timeout: float, body: Tail) -> tuple[int, str]:
-        """Send the request of `spec`, and return the status and its text. `timeout` is in seconds. Raises `HttpError`."""
-        module = await load_module(SESSION_MODULE)
-        if self._session is None:
-            self._session = module.create_session()
-        response: tuple[int, str] = await module.fetch(self._session, spec, context, timeout, body)
-        return response
-
-    async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
 
 
 class HttpProbe:
     """Probe that sends an HTTP request. `timeout` is in seconds. The result has the last `limit` bytes of the body."""
 
-    def __init__(
-        self, spec: CheckSpec, client: HttpClient, timeout: float, limit: int, context: tls.SSLContext | None = None
-    ) -> None:
+    def __init__(self, spec: CheckSpec, timeout: float, limit: int, context: tls.SSLContext | None = None) -> None:
         self._spec = spec
-        self._client = client
         self._timeout = timeout
         self._limit = limit
         self._method = spec.method or "GET"
         self._context = context
         self._displayed_url = hide_credentials(spec.http)
+        self._first_request: Request | None = None
 
     async def run(self) -> Result:
         body = Tail(self._limit)
         try:
-            status, reason = await self._client.fetch(self._spec, self._context, self._timeout, body)
+            head = await self._fetch(body)
         except HttpError as error:
             return critical(f'{self._method.capitalize()} "{self._displayed_url}": {error}')
-        status_text = f"{status} {reason}".rstrip()
+        status_text = f"{head.status} {head.reason}".rstrip()
         text = f"HTTP {self._method} {self._displayed_url}: {status_text} Output: {body.text}"
-        if 200 <= status < 300:
+        if 200 <= head.status < 300:
             return passing(text)
-        return warning(text) if status == _TOO_MANY_REQUESTS else critical(text)
+        return warning(text) if head.status == _TOO_MANY_REQUESTS else critical(text)
+
+    async def _fetch(self, body: Tail) -> Head:
+        """Follow the redirects, and return the last head. `body` receives the body. Raises `HttpError` if there is no status."""
+        request = first = self._first_request = self._first_request or create_request(self._spec)
+        deadline = asyncio.get_running_loop().time() + self._timeout
+        for _ in range(_MAX_REQUESTS):
+            connection, head = HttpConnection(), None
+            try:
+                async with asyncio.timeout_at(deadline):
+                    head = await self._send(connection, request)
+                    if self._spec.disable_redirects or head.status not in REDIRECTS or not head.location:
+                        if request.method != "HEAD":
+                            await connection.read_body(head, body)
+                        return head
+            except TimeoutError:
+                if head is None:
+                    raise HttpError("context deadline exceeded (Client.Timeout exceeded while awaiting headers)") from None
+                # The status has decided. As in Consul, the output has the part of the body that was read.
+                return head
+            except ValueError as error:
+                raise HttpError(f"invalid request: {error}") from None
+            finally:
+                connection.close(deadline)
+            request = request.redirect(head.status, head.location, first.url)
+        raise HttpError(f"stopped after {_MAX_REQUESTS} redirects")
+
+    async def _send(self, connection: HttpConnection, request: Request) -> Head:
+        url, server_name = request.url, self._spec.tls_server_name
+        if url.port > MAX_PORT:
+            raise HttpError(f"dial tcp: address {url.port}: invalid port")
+        # A proxy would resolve the name itself, so the rule could not be applied.
+        proxy = find_proxy(url) if address_rule.get() is None else None
+        data = request.encode(proxy) if proxy and url.scheme == "http" else request.data
+        if proxy is None:
+            await connection.open(url, self._context, server_name)
+        else:
+            await connection.open(proxy, self._context, is_proxy=True)
+            if url.scheme == "https":
+                await connection.open_tunnel(encode_tunnel_request(url, proxy), url, self._context, server_name)
+        return await connection.send(data)

@@ -40,9 +40,9 @@ class Response(msgspec.Struct):
 class Connection:
     """Connection for one ping or one request. Its methods raise `ProtocolError`, `OSError` and `EOFError`."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, reader: asyncio.StreamReader, transport: asyncio.Transport) -> None:
         self._reader = reader
-        self._writer = writer
+        self._transport = transport
         # Headers that the check does not use must not make it fail.
         options = h2.config.H2Configuration(client_side=True, header_encoding="latin-1", validate_inbound_headers=False)
         self._h2 = h2.connection.H2Connection(options)
@@ -53,7 +53,8 @@ class Connection:
     @classmethod
     async def open(cls, address: str, timeout: float, context: tls.SSLContext | None, server_name: str) -> "Connection":
         """Open a connection, over TLS if there is a `context`. The context must offer HTTP/2. Raises `DialError`."""
-        return cls(*await connect(address, timeout, context, server_name))
+        reader = asyncio.StreamReader()
+        return cls(reader, await connect(lambda: asyncio.StreamReaderProtocol(reader), address, timeout, context, server_name))
 
     async def ping(self, payload: bytes) -> None:
         """Send a PING frame with a payload of 8 bytes, and return when the server acknowledges it."""
@@ -103,10 +104,10 @@ class Connection:
         return events
 
     def _flush(self) -> None:
-        self._writer.write(self._h2.data_to_send())
+        self._transport.write(self._h2.data_to_send())
 
     def close(self) -> None:
-        self._writer.close()
+        self._transport.close()
         # The object refers to its own methods, which is a reference cycle.
         vars(self._h2).clear()
 

@@ -1,6 +1,7 @@
 """Requests of HTTP checks: the headers and the request after a redirect, by the rules of Consul's HTTP client."""
 
 import re
+from functools import cached_property
 from typing import Final
 
 import msgspec
@@ -8,6 +9,7 @@ from multidict import CIMultiDict
 
 from discovery.model.check_targets import DEFAULT_PORTS, Url, encode_name, parse_url, require_valid_head
 from discovery.model.definitions import CheckSpec
+from discovery.model.identifiers import join_host_port
 
 _DEFAULT_HEADERS: Final = {"User-Agent": "Consul Health Check", "Accept": "text/plain, text/*, */*"}
 _SECRET_HEADERS: Final = ("Authorization", "Proxy-Authorization", "WWW-Authenticate", "Cookie", "Cookie2")
@@ -15,7 +17,7 @@ _SECRET_HEADERS: Final = ("Authorization", "Proxy-Authorization", "WWW-Authentic
 REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 
-class Request(msgspec.Struct, frozen=True):
+class Request(msgspec.Struct, frozen=True, dict=True):
     method: str
     url: Url
     headers: CIMultiDict[str]
@@ -36,6 +38,21 @@ class Request(msgspec.Struct, frozen=True):
             headers.setdefault("Accept-Encoding", "gzip")
         headers.setdefault("Connection", "close")
         return headers
+
+    @cached_property
+    def data(self) -> bytes:
+        """Bytes for the target itself, which each run of a check sends again."""
+        return self.encode(None)
+
+    def encode(self, proxy: Url | None) -> bytes:
+        """Return the bytes to send to the target, or to a `proxy` that reads the request. Raises `HttpError` and `ValueError`."""
+        headers, target = self.all_headers(), self.url.target
+        if self.method == "CONNECT":
+            target = join_host_port(self.url.host, self.url.port)
+        elif proxy is not None:
+            # The proxy takes the host from the request line.
+            target = f"{self.url.scheme}://{headers['Host']}{target}"
+        return _encode_head(self.method, target, headers, proxy) + self.body
 
     def redirect(self, status: int, location: str, first: Url) -> "Request":
         """Return the request that follows a redirect. `first` is the configured URL. Raises `HttpError`."""
@@ -61,3 +78,17 @@ def create_request(spec: CheckSpec) -> Request:
         if name.lower() not in ("content-length", "transfer-encoding", "trailer"):
             headers.extend((name, value.strip(" \t")) for value in values)
     return Request(spec.method or "GET", parse_url(spec.http), headers, spec.body.encode())
+
+
+def encode_tunnel_request(url: Url, proxy: Url) -> bytes:
+    """Return the request that asks `proxy` for a connection to the host of `url` (RFC 9110 section 9.3.6)."""
+    address = join_host_port(url.host, url.port)
+    return _encode_head("CONNECT", address, CIMultiDict({"Host": address, "User-Agent": _DEFAULT_HEADERS["User-Agent"]}), proxy)
+
+
+def _encode_head(method: str, target: str, headers: CIMultiDict[str], proxy: Url | None) -> bytes:
+    """Return a head. `parse_url` and `require_valid_head` have refused the characters that would end a line."""
+    if proxy is not None and proxy.authorization:
+        headers["Proxy-Authorization"] = proxy.authorization
+    lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+    return f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode(errors="surrogateescape")

@@ -1,7 +1,13 @@
-"""Reduction of the head of a response to the parts that a check uses, so that the rest cannot make aiohttp refuse it."""
+"""Responses of HTTP checks. Only the headers that a check uses are parsed, so that the others cannot make it fail."""
 
 import re
-from typing import Final
+import zlib
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Final, NamedTuple
+
+from httptools import HttpParserError, HttpResponseParser
 
 from discovery.model.check_targets import HttpError
 
@@ -10,7 +16,25 @@ MAX_HEAD_BYTES: Final = 10 << 20
 _MAX_REASON_BYTES: Final = 1024
 _STATUS_LINE: Final = re.compile(rb"HTTP/([0-9]\.[0-9]) +([0-9]{3})(?: (.*))?")
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
+_LENGTH: Final = re.compile(rb"\+?0*[0-9]{1,18}")
 _USED_HEADERS: Final = (b"content-length", b"transfer-encoding", b"content-encoding", b"location")
+_CHUNKED_HEAD: Final = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
+"""Head that makes httptools expect chunks, and no further response after them."""
+_GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
+_MAX_INFLATED_BYTES: Final = 256 * 1024
+"""Limit for one step of decompression, in which the data can grow a thousandfold."""
+
+
+class Head(NamedTuple):
+    """Parts of the head of a response that a check uses."""
+
+    status: int
+    reason: str
+    location: str
+    length: int | None
+    """Length of the body. None if it is in chunks, or ends with the connection."""
+    is_chunked: bool
+    is_gzip: bool
 
 
 class HeadReader:
@@ -23,8 +47,8 @@ class HeadReader:
         self._headers: dict[bytes, list[bytes]] = {}
         self._name: bytes | None = None
 
-    def feed(self, data: bytes) -> tuple[bytes, bytes] | None:
-        """Return the reduced head and the start of the body, or None if the head is incomplete. Raises `HttpError`."""
+    def feed(self, data: bytes) -> tuple[Head, bytes] | None:
+        """Return the head and the start of the body, or None if the head is incomplete. Raises `HttpError`."""
         start = 0
         while (end := data.find(b"\n", start)) >= 0:
             line, start = bytes(self._pending + data[start:end]).removesuffix(b"\r"), end + 1
@@ -38,7 +62,7 @@ class HeadReader:
             elif self._status[2].startswith(b"1") and self._status[2] != b"101":
                 self._status, self._headers, self._name = None, {}, None
             else:
-                return self._encode(self._status), data[start:]
+                return self._create_head(self._status), data[start:]
         self._pending += data[start:]
         self._received += len(data)
         if self._received > MAX_HEAD_BYTES:
@@ -59,26 +83,90 @@ class HeadReader:
         if self._name in _USED_HEADERS:
             self._headers.setdefault(self._name, []).append(value.strip())
 
-    def _encode(self, status: re.Match[bytes]) -> bytes:
+    def _create_head(self, status: re.Match[bytes]) -> Head:
         version, code, reason = status.groups(b"")
-        lines = [b"HTTP/1.1 %b %b" % (code, reason[:_MAX_REASON_BYTES].decode(errors="replace").encode())]
         lengths = set(self._headers.get(b"content-length", ())) - {b""}
         encodings = self._headers.get(b"transfer-encoding") if version >= b"1.1" else None
         if len(lengths) > 1:
             raise HttpError("the response has several Content-Length headers with different values")
-        if encodings:
-            if len(encodings) > 1 or encodings[0].lower() != b"chunked":
-                raise HttpError(f"unsupported transfer encoding {_show(b', '.join(encodings))}")
-            lines.append(b"Transfer-Encoding: chunked")
-        elif lengths and code not in (b"204", b"304"):
-            length = lengths.pop()
-            if not re.fullmatch(rb"\+?0*[0-9]{1,18}", length[:100]):
-                raise HttpError(f"bad Content-Length {_show(length)}")
-            lines.append(b"Content-Length: %d" % int(length[:100]))
-        if self._headers.get(b"content-encoding", [b""])[0].lower() == b"gzip":
-            lines.append(b"Content-Encoding: gzip")
-        lines += [b"Location: " + value for value in self._headers.get(b"location", [])[:1]]
-        return b"".join(_CONTROL.sub(b" ", line) + b"\r\n" for line in lines) + b"\r\n"
+        if encodings and (len(encodings) > 1 or encodings[0].lower() != b"chunked"):
+            raise HttpError(f"unsupported transfer encoding {_show(b', '.join(encodings))}")
+        length = None
+        if code in (b"204", b"304"):
+            length = 0
+        elif lengths and not encodings:
+            digits = lengths.pop()[:100]
+            if not _LENGTH.fullmatch(digits):
+                raise HttpError(f"bad Content-Length {_show(digits)}")
+            length = int(digits)
+        location = self._headers.get(b"location", [b""])[0]
+        return Head(
+            status=int(code),
+            reason=_CONTROL.sub(b" ", reason[:_MAX_REASON_BYTES]).decode(errors="replace"),
+            location=_CONTROL.sub(b" ", location).decode(errors="surrogateescape").strip(" "),
+            length=0 if code == b"101" else length,
+            is_chunked=bool(encodings),
+            is_gzip=self._headers.get(b"content-encoding", [b""])[0].lower() == b"gzip",
+        )
+
+
+class BodyReader:
+    """Decoder of the body of one response. An invalid body ends at the error: as in Consul, the status has decided."""
+
+    def __init__(self, head: Head) -> None:
+        self.is_complete = head.length == 0
+        self._missing = head.length
+        self._chunks = _Chunks() if head.is_chunked else None
+        self._gzip = zlib.decompressobj(_GZIP_FORMAT) if head.is_gzip else None
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        """Yield the decoded parts of `data`. Each takes little time, and may be empty."""
+        if self._missing is not None:
+            data = data[: self._missing]
+            self._missing -= len(data)
+            self.is_complete = self._missing == 0
+        elif self._chunks is not None:
+            data, self.is_complete = self._chunks.decode(data)
+        if self._gzip is None:
+            yield data
+            return
+        part = b""
+        # After a full part, zlib may have more output although it has consumed all input.
+        while data or len(part) == _MAX_INFLATED_BYTES:
+            if self._gzip.eof:
+                # Several compressed members may follow each other (RFC 1952 section 2.2).
+                self._gzip = zlib.decompressobj(_GZIP_FORMAT)
+            try:
+                part = self._gzip.decompress(data, _MAX_INFLATED_BYTES)
+            except zlib.error:
+                self.is_complete = True
+                return
+            data = self._gzip.unused_data if self._gzip.eof else self._gzip.unconsumed_tail
+            yield part
+
+
+class _Chunks:
+    """Decoder of chunks (RFC 9112 section 7.1). Trailers are ignored."""
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = []
+        self._ends: list[None] = []
+        # A parser stores its callbacks, so methods of this object would form a reference cycle.
+        callbacks = SimpleNamespace(on_body=self._parts.append, on_message_complete=partial(self._ends.append, None))
+        self._parser = HttpResponseParser(callbacks)
+        self._parser.set_dangerous_leniencies(
+            lenient_headers=True, lenient_optional_cr_before_lf=True, lenient_spaces_after_chunk_size=True
+        )
+        self._parser.feed_data(_CHUNKED_HEAD)
+
+    def decode(self, data: bytes) -> tuple[bytes, bool]:
+        """Return the content of the chunks in `data`, and whether the body has ended."""
+        self._parts.clear()
+        try:
+            self._parser.feed_data(data)
+        except HttpParserError:
+            return b"".join(self._parts), True
+        return b"".join(self._parts), bool(self._ends)
 
 
 def _show(text: bytes) -> str:

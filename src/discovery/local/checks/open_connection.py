@@ -7,6 +7,7 @@ import re
 import socket
 import ssl as tls
 from collections.abc import Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import Final
 
@@ -76,12 +77,15 @@ async def resolve(address: str, socket_type: socket.SocketKind, network: str = "
 
 
 async def connect(
-    address: str, timeout: float, context: tls.SSLContext | None = None, server_name: str | None = None
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    protocol: Callable[[], asyncio.Protocol],
+    address: str,
+    timeout: float,
+    context: tls.SSLContext | None = None,
+    server_name: str | None = None,
+) -> asyncio.Transport:
     """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds. Raises `DialError`."""
-    host = split_address(address)[0]
-    name = (server_name or host or "localhost").removesuffix(".") if context is not None else None
-    current = address
+    name = (server_name or split_address(address)[0] or "localhost").removesuffix(".") if context is not None else None
+    current, loop = address, asyncio.get_running_loop()
     try:
         async with asyncio.timeout(timeout):
             candidates = await resolve(address, socket.SOCK_STREAM)
@@ -89,8 +93,8 @@ async def connect(
                 current = join_host_port(ip, port)
                 try:
                     # An address that does not respond must leave time for the next ones.
-                    async with asyncio.timeout(timeout / len(candidates) if number < len(candidates) else None):
-                        return await asyncio.open_connection(ip, port, ssl=context, server_hostname=name)
+                    async with asyncio.timeout(timeout / len(candidates)) if number < len(candidates) else nullcontext():
+                        return (await loop.create_connection(protocol, ip, port, ssl=context, server_hostname=name))[0]
                 except OSError:
                     if number == len(candidates):
                         raise

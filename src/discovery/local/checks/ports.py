@@ -19,10 +19,10 @@ class TcpProbe:
 
     async def run(self) -> Result:
         try:
-            _, writer = await connect(self._address, self._timeout, self._context, self._server_name)
+            transport = await connect(asyncio.Protocol, self._address, self._timeout, self._context, self._server_name)
         except DialError as error:
             return critical(str(error))
-        writer.close()
+        transport.close()
         return passing(f"TCP connect {self._address}: Success")
 
 

@@ -1,0 +1,181 @@
+"""Connection for one request of an HTTP check."""
+
+import asyncio
+import socket
+import ssl as tls
+from contextlib import suppress
+from typing import Final, cast
+
+from aiohappyeyeballs import AddrInfoType, start_connection
+
+from discovery.model.check_targets import HttpError, Url
+from discovery.model.identifiers import join_host_port
+
+from .http_response import BodyReader, Head, HeadReader
+from .open_connection import DialError, dial_error, resolve
+from .result import Tail
+
+_MAX_BODY_BYTES: Final = 16 << 20
+"""Size at which reading stops, so that an endless body does not occupy the agent until the timeout."""
+_STEP_BYTES: Final = 64 * 1024
+"""Amount of data that is parsed in one iteration of the event loop."""
+_MAX_BUFFERED_BYTES: Final = 4 * _STEP_BYTES
+_NEXT_ADDRESS_SECONDS: Final = 0.25
+"""Time after which the next address of a host is tried as well (RFC 8305 section 5)."""
+_OK: Final = 200
+
+
+class HttpConnection(asyncio.Protocol):
+    """Connection that must be closed, even if it could not be opened. Its methods raise `HttpError` and `ValueError`.
+
+    It does not use asyncio's streams, which drop a response that they have received if the server then resets the connection.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._received = bytearray()
+        self._is_paused = False
+        self._paused_session: tls.SSLObject | None = None
+        """TLS session, if reading from it has ever been paused."""
+        self._end = ""
+        """Why no more data will arrive. Empty while it may."""
+        self._waiter: asyncio.Future[None] | None = None
+        self._abort: asyncio.TimerHandle | None = None
+
+    async def open(self, url: Url, context: tls.SSLContext | None, server_name: str = "", *, is_proxy: bool = False) -> None:
+        """Connect to the host of `url`. Without a `context`, HTTPS uses Python's default one."""
+        address = join_host_port(url.host, url.port)
+        context = (context or tls.create_default_context()) if url.scheme == "https" else None
+        name = (server_name or url.host).rstrip(".") if context else None
+        try:
+            await self._connect(await resolve(address, socket.SOCK_STREAM), context, name)
+        except DialError as error:
+            raise HttpError(str(error)) from None
+        except OSError as error:
+            raise HttpError(_describe_failure(address, error, "proxyconnect tcp: " if is_proxy else "")) from None
+
+    async def _connect(self, addresses: list[tuple[str, int]], context: tls.SSLContext | None, name: str | None) -> None:
+        """Use the first address that accepts the connection and completes the handshake. Raises `OSError`."""
+        while len(addresses) > 1:
+            candidates: list[AddrInfoType] = [
+                (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port))
+                for ip, port in addresses
+            ]
+            sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+            try:
+                await self._loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=name)
+            except OSError:
+                addresses = addresses[1:]
+            else:
+                return
+        await self._loop.create_connection(lambda: self, *addresses[0], ssl=context, server_hostname=name)
+
+    async def open_tunnel(self, request: bytes, url: Url, context: tls.SSLContext | None, server_name: str) -> None:
+        """Send a CONNECT request to the proxy, and begin TLS with the host of `url`."""
+        head = await self.send(request)
+        if head.status != _OK:
+            raise HttpError(f"the proxy refused the connection: {head.status} {head.reason}")
+        if self._transport is None or self._end:
+            raise HttpError(self._end)
+        # Anyone on the way can have written this data, so it must not become a part of the response.
+        self._received.clear()
+        # If the handshake fails, the event loop closes the transport.
+        plain, self._transport, self._is_paused, self._paused_session = self._transport, None, False, None
+        name = (server_name or url.host).rstrip(".")
+        try:
+            self._transport = await self._loop.start_tls(
+                plain, self, context or tls.create_default_context(), server_hostname=name
+            )
+        except OSError as error:
+            raise HttpError(_describe_failure(join_host_port(url.host, url.port), error)) from None
+
+    async def send(self, request: bytes) -> Head:
+        """Send a request, and return the head of its response."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(request)
+        reader = HeadReader()
+        while data := await self._read():
+            if (parts := reader.feed(data)) is not None:
+                self._received[:0] = parts[1]
+                return parts[0]
+        raise HttpError(self._end)
+
+    async def read_body(self, head: Head, body: Tail) -> None:
+        """Add as much of the body to `body` as can be read and decoded."""
+        reader, size, data = BodyReader(head), 0, self._take()
+        while True:
+            size += len(data)
+            for number, part in enumerate(reader.feed(data)):
+                body.add(part)
+                if body.total >= _MAX_BODY_BYTES:
+                    return
+                if number:
+                    await asyncio.sleep(0)
+            # Trailers and compressed data can be endless without any content.
+            if reader.is_complete or size >= 2 * _MAX_BODY_BYTES or not (data := await self._read()):
+                return
+
+    def close(self, deadline: float) -> None:
+        """Close the connection. The server may read the rest of the request until `deadline`, a time of the event loop."""
+        if self._transport is not None:
+            if self._transport.get_write_buffer_size():
+                self._abort = self._loop.call_at(deadline, self._transport.abort)
+            self._transport.close()
+            self._transport = None
+
+    async def _read(self) -> bytes:
+        """Return the next data, or nothing at the end. Other tasks run first, even if the data has arrived already."""
+        if self._received or self._end:
+            await asyncio.sleep(0)
+        else:
+            self._waiter = self._loop.create_future()
+            await self._waiter
+        return self._take()
+
+    def _take(self) -> bytes:
+        data = bytes(self._received[:_STEP_BYTES])
+        del self._received[:_STEP_BYTES]
+        if self._is_paused and len(self._received) < _STEP_BYTES and self._transport is not None:
+            self._is_paused = False
+            self._transport.resume_reading()
+        return data
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports implement the interface, but do not inherit from the class.
+        self._transport, self._end = cast("asyncio.Transport", transport), ""
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if len(self._received) > _MAX_BUFFERED_BYTES and not self._is_paused and self._transport is not None:
+            self._is_paused, self._paused_session = True, self._transport.get_extra_info("ssl_object")
+            self._transport.pause_reading()
+        self._wake()
+
+    def eof_received(self) -> None:
+        self._end = "EOF"
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        if self._paused_session is not None:
+            # uvloop does not deliver the data that arrived during a pause if the connection ends before it is decrypted.
+            with suppress(tls.SSLError):
+                while data := self._paused_session.read(_STEP_BYTES):
+                    self._received += data
+        self._end = self._end or ("EOF" if exc is None else str(exc) or type(exc).__name__)
+        if self._abort is not None:
+            self._abort.cancel()
+        self._wake()
+
+
+def _describe_failure(address: str, error: OSError, dial_prefix: str = "") -> str:
+    # The event loop stores the error in variables of the frames that raise it, which is a reference cycle.
+    error.__traceback__ = None
+    if isinstance(error, tls.SSLError):
+        return f"{'x509' if isinstance(error, tls.SSLCertVerificationError) else 'tls'}: {error}"
+    return dial_prefix + dial_error(address, error)
