@@ -159,24 +159,29 @@ def atomic_write(
     The file gets `mode`, reduced by the umask, or the mode and owner of `like`. Without `may_replace`, raise `FileExistsError` if
     it exists. Without `is_durable`, do not wait for the disk: a power loss may then damage the file, and its reader must cope.
     """
-    temporary = path.with_name(f".{path.name:.50}.{os.urandom(4).hex()}.tmp")
+    # Each update of a TTL check gets here, so this avoids the cost of `Path` objects and of a buffered file.
+    folder, slash, name = str(path).rpartition("/")
+    temporary = f"{folder}{slash}.{name:.50}.{os.urandom(4).hex()}.tmp"
     try:
         admit_write(path, len(data))
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-            file.flush()
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        try:
+            while data:
+                data = data[os.write(descriptor, data) :]
             if like is not None:
                 if (like.st_uid, like.st_gid) != (os.getuid(), os.getgid()):
-                    os.fchown(file.fileno(), like.st_uid, like.st_gid)
-                os.fchmod(file.fileno(), like.st_mode & 0o777)
+                    os.fchown(descriptor, like.st_uid, like.st_gid)
+                os.fchmod(descriptor, like.st_mode & 0o777)
             if is_durable:
-                os.fsync(file.fileno())
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
         if not may_replace and os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-        temporary.replace(path)
+        os.replace(temporary, path)
     except BaseException as error:
         with contextlib.suppress(OSError):
-            temporary.unlink()
+            os.unlink(temporary)
         if isinstance(error, OSError):
             error.filename = str(path)
         raise
