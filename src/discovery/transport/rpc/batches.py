@@ -120,13 +120,6 @@ class BatchClient:
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
         """Execute a request like `RpcPool.call`. A write continues after a cancellation. Raises `RpcError` and `NoReply`."""
-        if not (method.write or self._is_reading):
-            # The only read need not wait for others.
-            self._is_reading = True
-            try:
-                return await self.call_alone(address, method, request)
-            finally:
-                self._is_reading = False
         (outcome,) = await self.call_many(address, method, (request,))
         if isinstance(outcome, SendAlone):
             return await self.call_alone(address, method, request)
@@ -148,6 +141,13 @@ class BatchClient:
 
         Return the outcome of each: its reply, an `RpcError`, a `NoReply` or, for a read, `SendAlone`.
         """
+        if len(requests) == 1 and not (method.write or self._is_reading):
+            # The only read need not wait for others.
+            self._is_reading = True
+            try:
+                return [await _catch_failure(self.call_alone(address, method, requests[0]))]
+            finally:
+                self._is_reading = False
         key = address, method, () if method.write else (requests[0].allow_stale, requests[0].require_consistent)
         batch = self._open.get(key) or self._open_batch(key)
         batches, start = [batch], len(batch.bodies)
@@ -172,11 +172,12 @@ class BatchClient:
         await wait_while_growing(batch.bodies, MAX_WRITES)
         if self._open.get(key) is batch:
             del self._open[key]
-        if len(batch.bodies) > 1:
-            if (outcomes := await self._send_together(address, method, batch.bodies)) is not None:
-                return outcomes
-            if not method.write:
-                return [SendAlone()] * len(batch.bodies)
+        if len(batch.bodies) == 1:
+            return [await _catch_failure(self._pool.call_encoded(address, method, batch.bodies[0], self._timeout))]
+        if (outcomes := await self._send_together(address, method, batch.bodies)) is not None:
+            return outcomes
+        if not method.write:
+            return [SendAlone()] * len(batch.bodies)
         calls = [self._pool.call_encoded(address, method, body, self._timeout) for body in batch.bodies]
         return list(await asyncio.gather(*calls, return_exceptions=True))
 
@@ -195,6 +196,14 @@ class BatchClient:
                 self._refused_until[address] = now + _REFUSAL_SECONDS
                 return None
             return None if error.kind is ErrorKind.MALFORMED_BATCH else [error] * len(bodies)
+
+
+async def _catch_failure(call: Awaitable[object]) -> object:
+    """Return the reply to a call, or its `RpcError` or `NoReply`."""
+    try:
+        return await call
+    except (RpcError, NoReply) as error:
+        return error.copy()
 
 
 def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) -> list[object]:
