@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import socket
 import ssl
 import sys
 from itertools import pairwise
@@ -323,6 +324,14 @@ async def test_stream_ends_with_its_client(api: ApiHarness) -> None:
     assert b"event: ready" in await client.reader.readuntil(b"\n\n")
     client.writer.close()
     await asyncio.wait_for(ended.wait(), 30)
+
+
+async def test_connections_inherit_tcp_keep_alive(api: ApiHarness) -> None:
+    client = await api.connect()
+    await client.request("GET", "/v1/status/leader")
+    assert api.server._connections is not None
+    (connection,) = api.server._connections.connections
+    assert connection._transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tmp_path: Path) -> None:

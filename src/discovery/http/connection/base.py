@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import math
-import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Final, cast
@@ -68,8 +67,6 @@ class BaseConnection(asyncio.Protocol, ABC):
         self._transport = cast(asyncio.Transport, transport)
         if isinstance(peer := transport.get_extra_info("peername"), tuple):
             self.remote = str(peer[0])
-            # Nothing else would end the quiet watch of a host that has disappeared.
-            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._set_deadline(FIRST_REQUEST_TIMEOUT_SECONDS)
 
     def connection_lost(self, exc: BaseException | None) -> None:

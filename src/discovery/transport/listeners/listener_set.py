@@ -87,7 +87,10 @@ class ListenerSet:
         """
         try:
             for listener in listeners:
-                self._open.append(await self._listen(listener, factory, quota))
+                self._open.append(opened := await self._listen(listener, factory, quota))
+                for sock in () if listener.unix_path else opened.sockets:
+                    # Accepted connections inherit this. Nothing else would end the quiet watch of a host that has disappeared.
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         except OSError:
             self.close()
             raise
