@@ -1,6 +1,5 @@
 """Limits that several interfaces share."""
 
-from collections import Counter
 from typing import Final, Protocol
 
 MAX_NESTING: Final = 64
@@ -21,7 +20,7 @@ class ClientQuota:
         self.per_client = per_client
         self._total = total
         self._used = 0
-        self._used_by_client: Counter[str] = Counter()
+        self._used_by_client: dict[str, int] = {}
 
     @property
     def client_limit(self) -> int:
@@ -31,17 +30,17 @@ class ClientQuota:
 
     def acquire(self, client: str) -> bool:
         """Count one more for `client`. Return False if that would exceed a limit."""
-        if 0 < self._total <= self._used or (client and 0 < self.client_limit <= self._used_by_client[client]):
+        used = self._used_by_client.get(client, 0)
+        if 0 < self._total <= self._used or (client and 0 < self.client_limit <= used):
             return False
         self._used += 1
-        self._used_by_client[client] += 1
+        self._used_by_client[client] = used + 1
         return True
 
     def release(self, client: str) -> None:
         self._used -= 1
-        self._used_by_client[client] -= 1
-        if not self._used_by_client[client]:
-            del self._used_by_client[client]
+        if used := self._used_by_client.pop(client, 0) - 1:
+            self._used_by_client[client] = used
 
     def describe_refusal(self, setting: str = "") -> str:
         """Return why `acquire` has just refused a connection. `setting` is the configuration key for `per_client`."""

@@ -27,6 +27,9 @@ from types import ModuleType
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from discovery.model.errors import DiscoveryError
 
 from . import runtime
@@ -735,7 +738,7 @@ async def release_in_steps(reply: object, *, keep: object = None) -> None:
 
 def find_long_lists(reply: object) -> list[list[Any]]:
     """Return the long lists in the fields of a Struct."""
-    values = [getattr(reply, name) for name in getattr(reply, "__struct_fields__", ())]
+    values = astuple(reply) if isinstance(reply, Struct) else ()
     return [value for value in values if type(value) is list and len(value) > _LONG_LIST]
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
 from typing import Any, Final
@@ -206,8 +206,8 @@ class ClientMode:
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self.call_watched(method, request)).reply
 
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        return await self._use_views(self._forward, method, request)
+    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, WatchedReply[Reply]]:
+        return self._use_views(self._forward, method, request)
 
     async def _use_views(
         self, forward: Callable[[Method[Any, Any], Any], Awaitable[Any]], method: Method[Any, Any], request: Any

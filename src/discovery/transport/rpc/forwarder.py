@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from contextvars import Context
 from functools import partial
@@ -297,8 +297,8 @@ class Forwarder(_Sender):
         self._servers.demote(address)
         self._leader.forget(address)
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        return await self._call_within(self._hold_time, method, request)
+    def call(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, Reply]:
+        return self._call_within(self._hold_time, method, request)
 
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute the requests of `try_many` like `call`. Return the reply or the exception of each."""
