@@ -19,7 +19,7 @@ import msgspec
 
 from .errors import InvalidRequest
 from .naming import fold_key
-from .records import NodeService
+from .records import NO_PROXY, NodeService
 from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
 
 SERVICE: Final = "service"
@@ -286,7 +286,8 @@ def find_definition_gaps(definition: Mapping[str, Any]) -> Iterator[Finding]:
 
 def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
     """Yield those of a registered service. Its sidecar is a service of its own."""
-    if service is not None:
+    # All rows for registrations are below `Proxy`, and most services have none.
+    if service is not None and service.proxy != NO_PROXY:
         yield from find_definition_gaps(msgspec.to_builtins(service, enc_hook=str) | {"Connect": None})
 
 
