@@ -12,6 +12,7 @@ disk. If a power failure damages a file, the agent renames it and logs it. A cri
 
 import hashlib
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
@@ -131,7 +132,7 @@ class RegistrationStore:
         self.services.remove(service_id)
         if self._consul_defaults is not None:
             for name in list_file_names(service_id):
-                (self._consul_defaults / name).unlink(missing_ok=True)
+                _remove_file(self._consul_defaults, name)
 
 
 class Folder(Generic[T]):
@@ -167,7 +168,7 @@ class Folder(Generic[T]):
 
     def remove(self, key: str) -> None:
         if self._path is not None:
-            (self._path / file_name(key)).unlink(missing_ok=True)
+            _remove_file(self._path, file_name(key))
 
     def load(self, key: str) -> T | None:
         if self._path is None:
@@ -236,6 +237,12 @@ def file_name(key: str) -> str:
 def list_file_names(key: str) -> tuple[str, str]:
     """Return the names that any release of Consul gives to the file for this key."""
     return file_name(key), hashlib.sha256(key.encode()).hexdigest()
+
+
+def _remove_file(folder: Path, name: str) -> None:
+    # To build a `Path` takes longer than the system call.
+    with suppress(FileNotFoundError):
+        os.unlink(f"{folder}/{name}")
 
 
 def _encode_duration(value: Any) -> int:

@@ -479,7 +479,10 @@ class Syncer:
                     step = steps.send(reply)
                 except StopIteration as end:
                     return cast(T, end.value)
-                if isinstance(step, Batch):
+                if isinstance(step, Batch) and len(step.members) == 1:
+                    # Most pushes have one update. A task for it would cost three more iterations of the event loop.
+                    reply = [await self._run_steps(step.members[0])]
+                elif isinstance(step, Batch):
                     reply = await asyncio.gather(*map(self._run_steps, step.members), return_exceptions=True)
                     for result in reply:
                         if isinstance(result, BaseException):

@@ -2,7 +2,7 @@
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
 from ipaddress import IPv6Address
-from typing import Final, NewType, TypeVar
+from typing import Final, NewType, TypeVar, overload
 
 from .errors import DiscoveryError
 
@@ -15,6 +15,7 @@ RaftIndex = NewType("RaftIndex", int)
 StateIndex = NewType("StateIndex", int)
 """Number of a command that changed the state, as clients see it (`X-Consul-Index`, `ModifyIndex`)."""
 
+T = TypeVar("T")
 V = TypeVar("V")
 
 
@@ -46,6 +47,14 @@ class FoldedDict(MutableMapping[str, V]):
 
     def __contains__(self, key: object) -> bool:
         return key in self._values or (isinstance(key, str) and fold(key) in self._spellings)
+
+    # The inherited method raises and catches an exception for each missing key, which is several times slower.
+    @overload
+    def get(self, key: str, /) -> V | None: ...
+    @overload
+    def get(self, key: str, default: V | T, /) -> V | T: ...
+    def get(self, key: str, default: object = None, /) -> object:
+        return self._values.get(key if key in self._values else self.spelling(key), default)
 
     def __setitem__(self, key: str, value: V) -> None:
         if key not in self._values:
