@@ -76,8 +76,8 @@ def test_long_responses_have_fewer_variants() -> None:
 
 def test_response_without_variants_is_encoded_once() -> None:
     cache, build = make_cache(), NumberedResponses()
-    cache.add(KEY, cached_response(build, has_variants=False))
-    assert next_numbers(cache, 5, 0.5) == [1] * 5
+    cache.add(KEY, cached_response(build, has_variants=False, example=build()))
+    assert next_numbers(cache, 5, 0.5) + next_numbers(cache, 5, 0.5 + VARIANT_AGE_SECONDS) == [1] * 10
 
 
 def test_fired_watch_invalidates_response() -> None:

@@ -6,6 +6,7 @@ spreads the load over more instances than one set of variants contains. For most
 the records need not be encoded again (`shuffled_response.py`), so that names that are seldom queried are served fast as well.
 """
 
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -25,7 +26,7 @@ _ENTRY_OVERHEAD_BYTES: Final = 512
 
 
 class CachedResponse:
-    """Variants of the response to one query. `build` encodes a new one, and `example` shows their approximate size.
+    """Variants of the response to one query. `build` encodes a new one. `example` is the first one, with an id.
 
     The response is valid until the time `valid_until`. With `leader_only` it is valid only while this server is the leader.
     """
@@ -55,10 +56,10 @@ class CachedResponse:
         self._build = build
         max_variants = MAX_VARIANTS if len(example) <= LONG_RESPONSE_BYTES else MAX_LONG_VARIANTS
         self._max_variants = max_variants if has_variants else 1
-        self._variants: list[bytes] = []
+        self._variants: list[bytes] = [] if has_variants else [example[2:]]
         self._size = len(example)
         self._position = 0
-        self._variants_valid_until = 0.0
+        self._variants_valid_until = 0.0 if has_variants else math.inf
         self.watch = watch
         self.leader_only = leader_only
         self.valid_until = valid_until
