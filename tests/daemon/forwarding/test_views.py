@@ -471,6 +471,12 @@ class Scripted:
         await run_ready_tasks()
         return task
 
+    async def read_from_server(self) -> None:
+        """Execute a stale read, for which a server returns an instance."""
+        instance = CheckServiceNode(node=CatalogNode(node="s"), service=NodeService(id="web"), checks=[])
+        forward = mock.AsyncMock(return_value=r.IndexedCheckServiceNodes(index=5, nodes=[instance]))
+        assert list_nodes((await self.views.read(replace(STALE, token="a"), forward)).reply) == ["s"]
+
     async def find(self, **fields: Any) -> str | None:
         """Return the nodes that a view answers with at once, or None."""
         task = await self.read(**fields)
@@ -555,6 +561,29 @@ async def test_scripted_view_confirms_no_guess(token: str, is_narrowed: bool, ex
         assert watched.watch is not None
         assert watched.watch.fired
         assert (await (await scripted.read(token=token))).reply.results_filtered_by_acls
+
+
+@pytest.mark.parametrize(("rules", "expected"), [(READER, ["x"]), ("", [])])
+async def test_scripted_read_that_starts_a_view_uses_its_snapshot(
+    monkeypatch: pytest.MonkeyPatch, rules: str, expected: list[str]
+) -> None:
+    monkeypatch.setattr(views, "SNAPSHOT_SECONDS", 3600.0)
+    scripted = Scripted()
+    await scripted.read_from_server()
+    second = await scripted.read(token="b", min_query_index=0, allow_stale=True)
+    scripted.identities.rules = {"a": READER, "b": rules}
+    await scripted.send(5, "x", is_snapshot=True)
+    assert list_nodes((await second).reply) == expected
+    await scripted.views.close()
+
+
+async def test_scripted_read_goes_to_a_server_if_the_snapshot_is_late() -> None:
+    scripted = Scripted()
+    await scripted.read_from_server()
+    async with asyncio.timeout(TIMEOUT):
+        await scripted.read_from_server()
+    assert len(scripted.subscriptions) == 1
+    await scripted.views.close()
 
 
 async def test_scripted_updates_build_on_each_other() -> None:

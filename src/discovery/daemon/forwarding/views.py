@@ -52,6 +52,8 @@ UNUSED_SECONDS = 300.0
 """Time without reads after which a view ends."""
 REPEAT_SECONDS = 10.0
 """Time within which a second stale read starts a view. A view with a more recent read does not yield to another one."""
+SNAPSHOT_SECONDS = 0.025
+"""Time after the start of a view in which stale reads wait for its instances, so that a server does not send them twice."""
 RETRY_SECONDS = 60.0
 """Time without subscriptions after a server lacked the method, or to a service that exceeded the limit."""
 SPREAD_SECONDS = 2.0
@@ -222,6 +224,8 @@ class Views:
             view, identity = found
             if request.min_query_index and (rest := await self._wait(view, request, identity)):
                 return await self._forward(rest, forward)
+            if not (request.min_query_index or view.index or await self._wait_for_snapshot(view, request, identity)):
+                return await self._forward(request, forward)
             if self._can_answer(view, request, identity):
                 return self._answer(view, request, identity)
         return await self._forward(request, forward)
@@ -331,6 +335,12 @@ class Views:
             return rest
         seconds = min(deadline - runtime.monotonic(), request.max_query_time / 1e9 or math.inf)
         return replace(request, max_query_time=max(1, int(seconds * 1e9)))
+
+    async def _wait_for_snapshot(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
+        """Wait briefly for the first update of a new view. Return whether the token still has the same permissions."""
+        if (seconds := view.received_at + SNAPSHOT_SECONDS - runtime.monotonic()) > 0:
+            await self._wait_for_change(view, asyncio.Event(), seconds)
+        return self._is_still_valid(request.token, identity)
 
     async def _wait_for_change(self, view: _View, woken: asyncio.Event, seconds: float) -> None:
         watch = self._watches.watch([view.topic])
