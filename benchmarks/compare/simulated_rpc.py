@@ -168,7 +168,8 @@ class Watchers:
             connection.transport.abort()
 
     async def _watch_by_http(self, number: int, agent: Agent) -> None:
-        loop = asyncio.get_running_loop()
+        # Other watchers could overwrite `BUFFER` before this one has seen the end of a chunked response in it.
+        loop, buffer = asyncio.get_running_loop(), memoryview(bytearray(1 << 18))
         with socket.socket() as connection:
             connection.setblocking(False)
             connection.bind((get_address(number), 0))
@@ -183,9 +184,9 @@ class Watchers:
                     raise ValueError(head)
                 size, length = len(tail), headers.get(b"content-length")
                 while size < int(length) if length else not tail.endswith(b"\r\n0\r\n\r\n"):
-                    if not (received := await loop.sock_recv_into(connection, BUFFER)):
+                    if not (received := await loop.sock_recv_into(connection, buffer)):
                         raise EOFError
-                    size, tail = size + received, tail[-8:] + BUFFER[max(0, received - 8) : received]
+                    size, tail = size + received, tail[-8:] + buffer[max(0, received - 8) : received]
                 self.indexes[number], self.reply_bytes = int(headers[b"x-consul-index"]), size
                 self.replies += 1
 
