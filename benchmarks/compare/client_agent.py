@@ -260,9 +260,9 @@ def run_many_checks(system: System, count: int) -> None:
     system.run.add(f"{label}: MiB", read_mebibytes(agent, "VmRSS"))
     system.run.add(f"{label}: checks with a false result", len(failed))
     agent.kill()
-    # The end counts as a run, so that a check that has stopped is late.
-    runs = ([*target.arrivals.get(f"/{name}".encode(), [started]), ended] for name in names)
-    gaps = [later - earlier for times in runs for earlier, later in itertools.pairwise(times) if later > started]
+    # The start and the end count as runs, so that a check that has stopped is late.
+    runs = ([started, *(at for at in target.arrivals[f"/{name}".encode()] if started < at < ended), ended] for name in names)
+    gaps = [later - earlier for times in runs for earlier, later in itertools.pairwise(times)]
     system.run.add(f"{label}: longest s between two runs", max(gaps))
     system.run.add(f"{label}: runs after more than {LATE_SECONDS} s", sum(gap > LATE_SECONDS for gap in gaps))
 
