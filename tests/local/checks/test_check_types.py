@@ -508,3 +508,11 @@ async def test_docker_check_is_critical_without_engine(tmp_path: Path) -> None:
     assert result.status == "critical"
     assert result.output.startswith("create exec failed for container abc: Post ")
     assert result.output.endswith(f"dial unix {path}: connect: no such file or directory")
+
+
+@pytest.mark.parametrize(("skip_verify", "authorities"), [(False, 1), (True, 0)])
+def test_only_a_check_that_verifies_loads_the_authorities_of_the_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skip_verify: bool, authorities: int
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(Authority(tmp_path).file))
+    assert len(TlsContexts().context(CheckSpec(tls_skip_verify=skip_verify)).get_ca_certs()) == authorities

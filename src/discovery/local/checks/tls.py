@@ -50,9 +50,12 @@ class TlsContexts:
 
     def _create(self, skip_verify: bool, http2: bool) -> ssl.SSLContext:
         agent = self._agent or AgentTls()
-        context = ssl.create_default_context(cafile=agent.ca_files[0] if agent.ca_files else None)
-        for file in agent.ca_files[1:]:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        for file in agent.ca_files:
             context.load_verify_locations(file)
+        # Even without verification, OpenSSL would search the system's folder for an unknown issuer in each handshake.
+        if not agent.ca_files and not skip_verify:
+            context.load_default_certs()
         # Accept the servers that Consul accepts.
         context.set_ciphers(_CIPHERS)
         context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
