@@ -237,6 +237,30 @@ async def test_address_that_does_not_respond_does_not_delay_the_next(monkeypatch
             assert (await http_check(CheckSpec(http="http://a.test"), timeout=3600)).status == "passing"
 
 
+@pytest.mark.parametrize("position", [0, 1])
+@on_both_loops
+async def test_failed_handshake_is_reported_if_the_other_address_refuses(position: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, `localhost` has two addresses, and the service listens on only one."""
+    hellos = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            hellos.append(await reader.read(65536))
+            writer.write(OK + BODY)
+
+    async with tcp_server(handle) as address:
+        addresses = [("::1", closed_port())]
+        addresses.insert(position, ("127.0.0.1", int(address.rpartition(":")[2])))
+
+        async def resolve(*_: object) -> list[tuple[str, int]]:
+            return addresses
+
+        monkeypatch.setattr(http_connection, "resolve", resolve)
+        result = await http_check(CheckSpec(http="https://a.test"))
+    assert result.output.startswith('Get "https://a.test": tls: ')
+    assert len(hellos) == 1
+
+
 @on_both_loops
 async def test_address_rule_applies_to_redirects_and_turns_off_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_target(b"HTTP/1.1 302 Found\r\nLocation: http://192.0.2.1/\r\n\r\n") as target, run_target() as proxy:

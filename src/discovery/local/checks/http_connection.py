@@ -57,19 +57,27 @@ class HttpConnection(asyncio.Protocol):
 
     async def _connect(self, addresses: list[tuple[str, int]], context: tls.SSLContext | None, name: str | None) -> None:
         """Use the first address that accepts the connection and completes the handshake. Raises `OSError`."""
-        while len(addresses) > 1:
-            candidates: list[AddrInfoType] = [
-                (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port))
-                for ip, port in addresses
-            ]
-            sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
-            try:
-                await self._loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=name)
-            except OSError:
-                addresses = addresses[1:]
-            else:
-                return
-        await self._loop.create_connection(lambda: self, *addresses[0], ssl=context, server_hostname=name)
+        if len(addresses) == 1:
+            await self._loop.create_connection(lambda: self, *addresses[0], ssl=context, server_hostname=name)
+            return
+        candidates: list[AddrInfoType] = [
+            (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip, port in addresses
+        ]
+        sock = await start_connection(candidates, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+        used = addresses[0]
+        # This fails if the server has already reset the connection.
+        with suppress(OSError):
+            used = sock.getpeername()[:2]
+        try:
+            await self._loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=name)
+        except OSError:
+            others = [address for address in addresses if address != used] if used in addresses else addresses[1:]
+            # If the others fail too, report this handshake: it tells more than a refusal by an address that nobody listens on.
+            if others:
+                with suppress(OSError):
+                    await self._connect(others, context, name)
+                    return
+            raise
 
     async def open_tunnel(self, request: bytes, url: Url, context: tls.SSLContext | None, server_name: str) -> None:
         """Send a CONNECT request to the proxy, and begin TLS with the host of `url`."""
