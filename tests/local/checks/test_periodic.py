@@ -123,6 +123,19 @@ def test_short_runs_keep_fixed_interval(seed: int) -> None:
     simulate(scenario())
 
 
+def test_wait_for_a_tick_does_not_make_a_short_run_long() -> None:
+    async def scenario() -> None:
+        # After this long run, the check is due just after a tick, so each later run waits for the next tick.
+        probe = SlowProbe(0.61)
+        check = periodic(probe, 1.0, 0, lambda *_: setattr(probe, "duration", 0.45))
+        check.start()
+        await asyncio.sleep(10)
+        check.stop()
+        assert probe.started[1:6] == pytest.approx([probe.started[1] + number for number in range(5)])
+
+    simulate(scenario())
+
+
 def test_early_timers_do_not_cause_extra_runs() -> None:
     """Use uvloop like the agent, because only its timers can be early."""
 

@@ -80,13 +80,14 @@ class Periodic:
         due = round_up_to_tick(loop.time() + self._delay + self._rng.random() * (self._interval - TICK_SECONDS), TICK_SECONDS)
         await self._run_early()
         while True:
-            on_demand = await self._wait_for_request(round_up_to_tick(due, TICK_SECONDS))
+            tick = round_up_to_tick(due, TICK_SECONDS)
+            on_demand = await self._wait_for_request(tick)
             # Requests that arrive during the run get the result of the next one.
             waiting = len(self._waiting)
             self._handle_result(await self._run_probe(), waiting)
             if not on_demand:
                 ended = loop.time()
-                due = (due if ended - due < self._interval / 2 else ended) + self._interval
+                due = (due if ended - tick < self._interval / 2 else ended) + self._interval
 
     async def _run_probe(self) -> Result:
         with Guard("check failed") as guard:
