@@ -178,7 +178,12 @@ class Watchers:
             while True:
                 request = f"GET /v1/health/service/web?stale&index={self.indexes[number]} HTTP/1.1\r\nHost: x\r\n\r\n"
                 await loop.sock_sendall(connection, request.encode())
-                head, _, tail = (await loop.sock_recv(connection, 4096)).partition(b"\r\n\r\n")
+                start = b""
+                while b"\r\n\r\n" not in start:
+                    if not (part := await loop.sock_recv(connection, 4096)):
+                        raise EOFError
+                    start += part
+                head, _, tail = start.partition(b"\r\n\r\n")
                 headers = dict(line.split(b": ", 1) for line in head.lower().split(b"\r\n")[1:])
                 if b"x-consul-index" not in headers:
                     raise ValueError(head)
