@@ -19,11 +19,11 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from tests.archives import pack
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
 from tests.cluster.bulk_writes import connect
 from tests.features.ranges.cluster import RangeCluster, run_ranges
-from tests.schema import SCHEMA
+from tests.support.archives import pack
+from tests.support.schema import SCHEMA
 
 from discovery.model.commands import KV
 from discovery.state.store import StateStore

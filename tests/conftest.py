@@ -11,13 +11,13 @@ import pytest
 from hypothesis import settings
 
 from discovery.tasks.runtime import Runtime, use_runtime
-from tests import back_ends
 from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_time import START_TIME, ManualClock
-from tests.namespaces import isolate_process
-from tests.skips import SkipCheck
-from tests.slowest_files import LongestFirst, SlowestFiles
-from tests.steady_clock import use_steady_clock
+from tests.support import back_ends
+from tests.support.namespaces import isolate_process
+from tests.support.skips import SkipCheck
+from tests.support.slowest_files import LongestFirst, SlowestFiles
+from tests.support.steady_clock import use_steady_clock
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
 # deadline, because the machine may be busy.
@@ -102,7 +102,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
-    parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
+    parser.addoption(
+        "--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/support/skips.py lacks"
+    )
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")

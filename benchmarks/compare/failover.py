@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.cluster.agents import Agent, until
-from tests.namespaces import isolate_process
+from tests.support.namespaces import isolate_process
 
 from .comparison import Run, add_steps, compare, create_parser
 from .servers import Servers, time_until

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.testing import run_agent
 from discovery_client import AgentUnavailable, ApiError, AsyncClient, Client, PermissionDenied, connection
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
+from tests.support.namespaces import package_registries
 
-from ..namespaces import package_registries
 from ..test_dependencies import ROOT, list_imports
 from .servers import TOKEN, Server
 

@@ -15,7 +15,7 @@ import pytest
 from discovery.testing import Agent, ApiError, Ports, run_agent
 from discovery_client import Client, Resolver
 from discovery_client.httpx import Transport
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
 from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for

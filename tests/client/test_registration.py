@@ -11,7 +11,7 @@ import pytest
 
 from discovery.testing import Agent, run_agent
 from discovery_client import Service
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
 

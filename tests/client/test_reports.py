@@ -15,8 +15,8 @@ from fastapi.testclient import TestClient
 
 from discovery_client import Client, RegistrationMiddleware, Service, register_wsgi, registration
 from discovery_client.aiohttp import register_aiohttp
+from tests.support.ports import free_port
 
-from ..ports import free_port
 from .servers import Server, with_long_consul
 from .web_servers import wait_for
 

@@ -26,8 +26,8 @@ from discovery_client.aiohttp import Middleware
 from discovery_client.httpx import AsyncTransport, Transport
 from discovery_client.requests import Session
 from discovery_client.resolver import get_default_resolver
+from tests.support.ports import free_port
 
-from ..ports import free_port
 from ..transport.certificates import Authority
 from .servers import TOKEN, Server, read_examples, run_server, until
 

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 from tests.cluster.agents import until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).parent.parent.parent
 WAIT_SECONDS = 120

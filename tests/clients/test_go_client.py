@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 from .go_suite import MODULE, GoSuite, has_suitable_go
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 SCENARIOS = Path(__file__).parent / "npm_consul"
 TIMEOUT_SECONDS = 120.0

@@ -7,7 +7,7 @@ import consul
 import pytest
 
 from tests.cluster.agents import Agent, until
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 SUITE = Path(__file__).parents[2] / "scripts/py-consul-suite"
 EXIT_CODE_UNAVAILABLE = 77

@@ -1,6 +1,7 @@
 """Agents for tests. Each has its own loopback address and uses the default ports.
 
-In tests they use virtual time, unless the test needs processes (tests/back_ends.py). Outside of pytest they are processes.
+In tests they use virtual time, unless the test needs processes (tests/support/back_ends.py). Outside of pytest they are
+processes.
 """
 
 import contextlib

@@ -9,7 +9,7 @@ import os
 import subprocess
 from collections.abc import Iterator, Sequence
 
-from tests.namespaces import moved_into
+from tests.support.namespaces import moved_into
 
 _FIRST_ADDRESS = "10.77.0.1"
 _PREFIX = f"discovery-{os.getpid()}"

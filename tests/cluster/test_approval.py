@@ -18,7 +18,7 @@ from discovery.model.duration import Duration
 from discovery.telemetry import LogOptions, Logs
 from tests.cli.programs import Result, run_in_process
 from tests.local.test_definitions import INVALID_CHECKS, INVALID_SERVICES
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .agents import HTTP_PORT, Agent, fresh_address, until
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.commands.init import INIT
-from tests.namespaces import moved_into
+from tests.support.namespaces import moved_into
 
 from .agents import Agent
 from .network import can_create_namespaces

@@ -11,7 +11,7 @@ import pytest
 
 from discovery.model.identifiers import expand_wildcard
 from tests.cluster.agents import Agent, until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize(

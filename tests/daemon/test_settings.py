@@ -11,7 +11,7 @@ from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses,
 from discovery.daemon import certificates, settings
 from discovery.model.duration import Duration
 from discovery.model.sections import DnsConfig, HttpConfig
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"
 

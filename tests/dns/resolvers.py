@@ -15,7 +15,7 @@ import dns.exception
 import dns.message
 import dns.query
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 20.0

@@ -22,7 +22,7 @@ from discovery.server.context import ServerContext
 from discovery.server.endpoints import catalog
 from discovery.state.store import StateStore
 from tests.dns.helpers import make_server
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 NODES = ["n1", "n2", "N3"]
 SERVICES = ["web", "API"]

@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.agents import DNS_PORT, Agent, Cluster, running, until
 from tests.dns.resolvers import HOST
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -20,7 +20,7 @@ from discovery.dns.sockets import bind
 from discovery.telemetry import Counter
 from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import HOST, Client, running_server, wait_until
-from tests.steady_clock import use_steady_clock
+from tests.support.steady_clock import use_steady_clock
 
 TTL5 = {"*": 5}
 CreateResponses = Callable[[dns.message.Message], list[bytes]]

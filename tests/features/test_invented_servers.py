@@ -16,8 +16,8 @@ from discovery.model.identifiers import Address, join_child_address
 from discovery.model.server_members import CAPABILITIES_TAG, ENTRY_INTENTIONS_TAG, find_servers
 from discovery.server.execution.datacenters import Datacenters, WanPool
 from discovery.tasks import cancel_task
-from tests.schema import SCHEMA
 from tests.server.rig import FakeMember, node_id, wait_until
+from tests.support.schema import SCHEMA
 
 TAGS = {"role": "consul", "dc": "dc1", "id": node_id(1), "port": "8300", "vsn": "2"}
 REAL = FakeMember(name="s1", address="10.0.0.1", tags=TAGS | {CAPABILITIES_TAG: SCHEMA.encode_capabilities()})

@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from discovery.membership.pool import LOCAL, JoinFailed, KeyringChanged, MemberFailed, MemberJoined, MemberLeft, UserEvent
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
 from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool

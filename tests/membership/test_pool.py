@@ -36,7 +36,7 @@ from discovery.membership.pool import (
     UserEventTooLarge,
 )
 from discovery.telemetry import Metrics
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 from .pools import TIMEOUT_SECONDS, PoolFactory, RecordingPool, member_of, wait_until
 

@@ -31,7 +31,7 @@ from discovery.membership.pool import (
     MemberUpdated,
     UserEvent,
 )
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
 from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool, wait_until

@@ -11,8 +11,8 @@ from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.duration import Duration
 from tests.features.cases import collect_cases
-from tests.schema import SCHEMA, decode_block
 from tests.state.commands import commands
+from tests.support.schema import SCHEMA, decode_block
 
 blocks = st.lists(commands, max_size=20)
 

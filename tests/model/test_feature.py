@@ -13,7 +13,7 @@ from discovery.model.methods import Method
 from discovery.model.requests import Empty
 from discovery.state.features import import_state
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 
 class Clash(msgspec.Struct, array_like=True, tag=19):

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from discovery.model.requests import QueryMeta, QueryOptions, Request
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -24,7 +24,7 @@ from discovery.wire import archive, consul_forms, consul_intentions
 from tests.cluster.agents import Agent, background
 from tests.cluster.protections import storing_protections
 from tests.features.migration.snapshot.archives import MESH
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .test_consul import run_agent
 from .test_newer_messages import READ, call, change, pack, unpack

@@ -22,7 +22,7 @@ from discovery.features.migration.takeover.polling import is_closed
 from tests.docs.pages import DOCS
 from tests.features.migration.snapshot.archives import PROTECTED
 from tests.features.migration.snapshot.states import Generator, build_own_archive, encode_state
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from ..cluster.agents import HTTP_PORT, Agent, until
 from ..transport.peers import needs

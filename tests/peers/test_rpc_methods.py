@@ -22,7 +22,7 @@ from discovery.server.execution.consul_clients import create_translations
 from discovery.transport.connection_types import RPC
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc
 from tests.cluster.agents import Agent, until
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 from tests.transport.peers import needs
 from tests.transport.rpc.helpers import RawConnection, open_pool
 

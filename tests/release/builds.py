@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 from .debian_root import bootstrap, find_mirror, run
 

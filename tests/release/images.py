@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 from tests.transport.peers import find
 
 from .debian_root import run

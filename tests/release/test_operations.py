@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from dnslib import DNSRecord
 
-from tests.namespaces import moved_into
+from tests.support.namespaces import moved_into
 
 from .kubelets import NODES, WAIT_SECONDS, Kubernetes, Namespace, is_ready, wait_for
 

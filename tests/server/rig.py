@@ -30,8 +30,8 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
-from tests.schema import SCHEMA
-from tests.steady_clock import use_steady_clock
+from tests.support.schema import SCHEMA
+from tests.support.steady_clock import use_steady_clock
 
 PORT = 8300
 RAFT = Options(heartbeat_timeout=0.3, election_timeout=0.3, lease_timeout=0.15)

@@ -16,7 +16,7 @@ from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 
 def finish(steps: Any, pause: Any = lambda: None) -> Any:

@@ -12,7 +12,7 @@ from discovery.model.query import Topic
 from discovery.state.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 
 def uuid(number: int) -> str:

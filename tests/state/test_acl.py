@@ -15,7 +15,7 @@ from discovery.model.acl import AclLink, AclPolicy, AclRole, AuthMethod, Binding
 from discovery.model.errors import RequestFailed
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 from .commands import acl_commands
 

@@ -12,7 +12,7 @@ from discovery.model.records import HealthCheck, NodeService
 from discovery.state import change_feed
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .store_helpers import StoreHarness, check, service
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 from .commands import commands
 from .store_helpers import check, coordinates, deregistration, encode_snapshot, query, registration, service, session, uuid

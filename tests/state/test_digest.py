@@ -18,7 +18,7 @@ from discovery.state.features import import_state
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
 from tests.features.etcd.state.helpers import RandomOperations, command, finish
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 from .commands import checks, commands, nodes, registrations, services
 from .store_helpers import check, encode_snapshot, registration, service

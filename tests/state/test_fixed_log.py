@@ -23,7 +23,7 @@ from discovery.model.replication import Origin
 from discovery.state.snapshot import read_rows
 from discovery.state.store import StateStore
 from tests.features.cases import FixedLog, collect_cases
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 

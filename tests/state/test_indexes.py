@@ -17,7 +17,7 @@ from discovery.model.query import QueryResult
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 from discovery.state.tables import MIN_INDEX
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .store_helpers import (
     StoreHarness,

@@ -6,7 +6,7 @@ from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.state.store import Result, StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 KEYS = 5000
 INSTANCES = 500

@@ -20,7 +20,7 @@ from discovery.model.query import QueryResult
 from discovery.state.chunks import Chunks, join_chunks, join_result
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .commands import NODES, SESSIONS, deregistrations, new_sessions, registrations
 from .store_helpers import summarize, uuid

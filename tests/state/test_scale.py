@@ -12,7 +12,7 @@ from discovery.model import requests as r
 from discovery.state import kv
 from discovery.state.ordered_map import OrderedMap
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 from .store_helpers import encode_snapshot
 

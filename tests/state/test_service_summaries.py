@@ -8,7 +8,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .commands import commands
 from .store_helpers import StoreHarness, check, serf, service, summarize

@@ -19,7 +19,7 @@ from discovery.model import records as m
 from discovery.model.duration import Duration
 from discovery.state.snapshot import FORMAT, InvalidSnapshot, read_rows, split_snapshots
 from discovery.state.store import StateStore, verify_snapshot
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .store_helpers import (
     StoreHarness,

@@ -8,7 +8,7 @@ from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 from .store_helpers import StoreHarness, check, check_op, deregistration, kv_op, registration, service
 

@@ -29,8 +29,8 @@ from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
 from discovery.transport.tls import InvalidTls, Tls, TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
-from tests.archives import MemorySink, iterate
 from tests.cluster.agents import until
+from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 from tests.transport.rpc import helpers
 from tests.transport.rpc.helpers import METHODS, FakeSnapshotDelegate, RawConnection, first_refusal, open_pool, start_listener

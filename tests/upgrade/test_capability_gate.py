@@ -6,9 +6,9 @@ from pathlib import Path
 
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.archives import pack
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, until
-from tests.schema import SCHEMA
+from tests.support.archives import pack
+from tests.support.schema import SCHEMA
 
 from . import later_agent
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot

@@ -9,7 +9,7 @@ from discovery.features.mesh.entries.kinds import KINDS
 from discovery.state.snapshot import read_rows
 from discovery.wire.archive import read_state
 from tests.features.ranges.cluster import SETTLE_SECONDS
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from . import complete_data
 from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs

@@ -20,8 +20,8 @@ from discovery.state.store import StateStore
 from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
-from tests.schema import SCHEMA, decode_block
 from tests.state.test_snapshot import HEADER, frame
+from tests.support.schema import SCHEMA, decode_block
 
 from . import formats
 from .releases import Release

@@ -3,7 +3,7 @@
 import re
 
 from tests.docs.pages import DOCS, ROOT
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 
 def test_page_names_each_feature_that_ends_the_rollback() -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.wire import archive
-from tests.archives import pack
+from tests.support.archives import pack
 
 META = archive.ArchiveMeta(
     version=1, id="2-7-1", index=7, term=2, peers=None, configuration={"Servers": []}, configuration_index=1, size=5

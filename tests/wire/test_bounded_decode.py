@@ -13,7 +13,7 @@ from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.model.requests import BootstrapRequest, ConfigEntryRequest, KVSRequest, RegisterManyRequest, RegisterRequest
 from discovery.wire import bounded_decode, go_msgpack
 from discovery.wire.bounded_decode import BULK_REQUEST, REQUEST
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 
 T = TypeVar("T")
 

@@ -16,8 +16,8 @@ from discovery.model.duration import Duration
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries
 from discovery.wire import go_msgpack
-from tests.schema import METHODS
 from tests.state import commands
+from tests.support.schema import METHODS
 from tests.wire import vectors as v
 
 CAPTURED = {

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.archive import ArchiveMeta
-from tests.archives import pack
 from tests.cli.programs import FakeAgent, run
+from tests.support.archives import pack
 
 META = ArchiveMeta(
     version=1, id="2-354-1795444020186", index=354, term=2, peers=None, configuration={}, configuration_index=1, size=5

@@ -1,1 +1,1 @@
-"""Effects of configuration keys that no test of another subject observes (`tests/effects.py`)."""
+"""Effects of configuration keys that no test of another subject observes (`tests/support/effects.py`)."""

@@ -8,8 +8,8 @@ from discovery.features.backups.directory import BackupDirectory
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.archives import pack
-from tests.schema import SCHEMA
+from tests.support.archives import pack
+from tests.support.schema import SCHEMA
 
 STATE = b"".join(StateStore(SCHEMA).capture().chunks())
 META = archive.ArchiveMeta(archive.VERSION, "1-1-1", 1, 1, None, {}, 1, len(STATE))

@@ -10,9 +10,9 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.schema import METHODS
 from tests.server import rig
 from tests.server.rig import start_cluster, unused_host
+from tests.support.schema import METHODS
 
 from .helpers import write
 

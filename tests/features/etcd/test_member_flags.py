@@ -8,7 +8,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.model.urls import parse_url
 from tests.cluster.agents import fresh_address, until
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 
 from .helpers import Client, etcdctl, require

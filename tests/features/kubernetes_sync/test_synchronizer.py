@@ -20,7 +20,7 @@ from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 from tests.cluster.virtual_time import in_virtual_time
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
 

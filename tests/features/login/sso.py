@@ -21,7 +21,7 @@ import pytest
 from aiohttp import web
 
 from tests.cluster.agents import Agent
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 
 from .providers import OidcProvider, Signer, serve

@@ -11,7 +11,7 @@ import pytest
 from tests.cli import programs
 from tests.clients.go_suite import MODULE, has_suitable_go
 from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 from .sso import ACL, REDIRECT, ROOT, SECRET_PART, RealProvider, build_method, call, create_method, read_query, run_real_provider
 

@@ -12,7 +12,7 @@ from discovery.features.migration.from_consul.command import InheritedSettings, 
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType
 from discovery.model.agent import MemberInfo
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .snapshot.archives import build_archive, encode_record
 from .snapshot.test_conversion import encode_entry

@@ -18,8 +18,8 @@ from discovery.model.errors import Moved, NoLeader, RequestFailed
 from discovery.model.records import Session
 from discovery.state.snapshot import InvalidSnapshot, read_rows
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
 from tests.state.store_helpers import encode_snapshot, uuid
+from tests.support.schema import SCHEMA
 
 SPAN = span_of("v/")
 PREFIX = s.RangedPrefix(prefix="v/", max_size=1 << 30)

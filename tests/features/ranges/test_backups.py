@@ -18,9 +18,9 @@ from discovery.features.migration.from_consul.takeover import refuse_ranges
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import Snapshot, read_rows, split_snapshots
 from discovery.wire.archive import VERSION, ArchiveMeta, read_state
-from tests.archives import pack
 from tests.cluster.agents import HTTP_PORT, Agent, until
-from tests.schema import SCHEMA
+from tests.support.archives import pack
+from tests.support.schema import SCHEMA
 
 from .cluster import (
     SETTLE_SECONDS,

@@ -22,8 +22,8 @@ from discovery.storage.recovery import RecoveredState
 from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end
 from tests.cluster.test_lost_files import ENDS, takes_part_in_elections
 from tests.cluster.virtual_agents import run_virtual_agents
-from tests.schema import SCHEMA
 from tests.storage.lost_files import Loss, apply_loss, draw_loss, list_files, list_losses
+from tests.support.schema import SCHEMA
 
 from .cluster import RangeCluster, kill_with_range_processes, run_ranges
 from .test_protections import ELECTION_SECONDS, PREFIX, VALUES, locate_replica, read_values, stop, write_values

@@ -28,9 +28,9 @@ from discovery.state.change_feed import BATCH_SIZE
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
 from tests.features.ranges.test_state import Group, Transfer
-from tests.schema import SCHEMA
 from tests.server.rig import start_cluster
 from tests.state.store_helpers import StoreHarness, kv_op
+from tests.support.schema import SCHEMA
 
 KEYS = ("a", "t", "t/", "t/a", "t/a/1", "t/a/2", "t/m/1", "t/m/x/1", "t/z", "t0", "u/1", "v/", "v/a", "v/b/c", "v0", "z/1")
 SPANS = {1: span_of("v/"), 2: Span("t/", "t/m/"), 3: Span("t/m/", "t0")}

@@ -19,8 +19,8 @@ from discovery.state.graveyard import LARGE_TREE
 from discovery.state.store import StateStore
 from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.forwarder import convert_error
-from tests.schema import SCHEMA
 from tests.state.store_helpers import StoreHarness, kv_op, uuid
+from tests.support.schema import SCHEMA
 
 OUT = s.Move(id=2, source=MAIN, target=1, prefix="v/", span=span_of("v/"))
 BACK = replace(OUT, id=3, source=1, target=MAIN)

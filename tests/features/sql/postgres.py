@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.peers import find
 
 INITDB = find("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.features.sql.process.server import LOGIN_SECONDS, MAX_LOGINS, MAX_RUNNING_STATEMENTS
 from tests.cluster.agents import until
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 
 from .agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent

@@ -9,7 +9,7 @@ from playwright.sync_api import BrowserContext, expect, sync_playwright
 
 from tests.cluster.agents import Agent, run_agent
 from tests.cluster.protections import storing_protections
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 from .browser import ROOT, Tab
 from .example import fail_database, fill_shop

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
 from discovery.wire.archive import ArchiveMeta, read_state, verify
-from tests.archives import pack
 from tests.fuzz.target import Target
+from tests.support.archives import pack
 
 _STATE: Final = b"state"
 _META: Final = ArchiveMeta(

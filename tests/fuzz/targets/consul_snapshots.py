@@ -14,11 +14,11 @@ from discovery.features.migration.snapshot.records import RecordType, split_reco
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import StateStore
 from discovery.wire import archive, go_msgpack
-from tests.archives import pack as pack_archive
 from tests.features.migration.snapshot.archives import PROTECTED, encode_record, pack, read_records
 from tests.fuzz.target import Target, divide
-from tests.schema import SCHEMA
 from tests.state.store_helpers import encode_snapshot
+from tests.support.archives import pack as pack_archive
+from tests.support.schema import SCHEMA
 
 _HEADER: Final = pack({"LastIndex": 1})
 _META: Final = archive.verify(io.BytesIO(PROTECTED.read_bytes()))

@@ -11,8 +11,8 @@ from discovery.features.etcd.files.conversion import Conversion
 from discovery.state.store import StateStore
 from tests.features.etcd.files.databases import build_file, restore
 from tests.fuzz.target import Target
-from tests.schema import SCHEMA
 from tests.state.store_helpers import encode_snapshot
+from tests.support.schema import SCHEMA
 
 
 def _check(data: bytes) -> None:

@@ -25,7 +25,7 @@ from discovery.wire.msgpack_rpc import (
     read_request_header,
 )
 from tests.fuzz.target import Target, divide
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 from tests.wire import vectors
 
 _MAX_MESSAGE: Final = 2048

@@ -15,7 +15,6 @@ from discovery.model import records as m
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import StateStore
 from tests.fuzz.target import Target, divide
-from tests.schema import SCHEMA
 from tests.state.store_helpers import (
     StoreHarness,
     check,
@@ -26,6 +25,7 @@ from tests.state.store_helpers import (
     query,
     service,
 )
+from tests.support.schema import SCHEMA
 
 _FRAME: Final = struct.Struct(">IB")
 

@@ -26,7 +26,7 @@ from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.wire import bounded_decode, go_msgpack
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import SEPARATOR, Target
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 
 _METHODS: Final = [method for method in METHODS.values() if method.batched and method.write]
 _loop: Final = Loop(instant_seconds=1)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.namespaces import moved_into
+from tests.support.namespaces import moved_into
 from tests.transport.peers import find
 
 SCRIPTS = Path(__file__).parent

@@ -21,8 +21,8 @@ from discovery.model.records import DirEntry
 from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.archives import MemorySink
 from tests.server.rig import TIMEOUT, start_cluster, unused_host, wait_until
+from tests.support.archives import MemorySink
 
 from .tokens import ROOT, start_protected_cluster
 

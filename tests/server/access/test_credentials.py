@@ -27,7 +27,7 @@ from discovery.state.acl import AccessControl
 from discovery.state.store import StateStore
 from discovery.transport import connection_types
 from discovery.transport.tls_handshake import HandshakeRefused
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 SECOND = 10**9
 NOW = 1000 * SECOND

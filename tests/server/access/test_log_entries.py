@@ -24,8 +24,8 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService
 from discovery.server.context import ServerContext
-from tests.schema import METHODS
 from tests.server.rig import client_member, wait_until
+from tests.support.schema import METHODS
 
 from .test_methods import CASES, Server, load_rules
 from .test_methods import server as server

@@ -40,8 +40,8 @@ from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
 from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases, collect_lines
 from tests.features.mesh.cases import INTENTION, register_closed_gateway
-from tests.schema import METHODS, SCHEMA
 from tests.server.rig import Node, start_cluster
+from tests.support.schema import METHODS, SCHEMA
 
 from .tokens import ROOT, Tokens, start_protected_cluster
 

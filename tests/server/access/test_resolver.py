@@ -17,7 +17,7 @@ from discovery.model import commands as c
 from discovery.model.acl import AclLink, AclPolicy, AclRole, NodeIdentity, ServiceIdentity, TokenRow
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 POLICY = AclPolicy(id="p", name="writer", rules='key_prefix "a/" { policy = "write" }')
 ROLE = AclRole(id="r", name="team", policies=[AclLink("p")], service_identities=[ServiceIdentity("db")])

@@ -18,8 +18,8 @@ from discovery.features.agent_commands.state import State as CommandState
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import FAILED
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
 from tests.server.rig import Node, client_member, start_cluster
+from tests.support.schema import SCHEMA
 
 COMMAND = a.AgentCommand(action=a.ENABLE_MAINTENANCE)
 

@@ -16,8 +16,8 @@ from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.support.schema import SCHEMA
 
 
 def put(store: StateStore, *keys: str) -> None:

@@ -18,8 +18,8 @@ from discovery.state import store as state_store
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, join_in_steps, run_in_steps
-from tests.schema import SCHEMA
 from tests.server.rig import start_cluster
+from tests.support.schema import SCHEMA
 
 
 def filled(keys: int) -> StateStore:

@@ -26,7 +26,7 @@ from discovery.model.records import (
 from discovery.model.requests import QuerySource
 from discovery.server.endpoints.prepared_queries import PreparedQueryExecutor
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 NODES = ("n1", "n2", "n3", "n4")
 

@@ -15,9 +15,9 @@ from discovery.model.methods import PREPARED_QUERY_EXECUTE
 from discovery.model.records import Record
 from discovery.model.requests import ConfigEntryRequest, PreparedQueryExecuteRequest, QuerySource, Request
 from tests.peers.test_rpc_methods import OWN_NAMES
-from tests.schema import METHODS
 from tests.server.access.test_methods import CASES, Server
 from tests.server.access.test_methods import server as server
+from tests.support.schema import METHODS
 
 CONSUL_METHODS: Final = [method for name, method in METHODS.items() if not OWN_NAMES.match(name)]
 NOT_FOR_SERVERS: Final = {

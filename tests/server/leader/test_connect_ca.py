@@ -25,10 +25,10 @@ from discovery.features.mesh.schema import (
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from tests.archives import MemorySink
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import FAILED, Node, start_cluster, wait_until
+from tests.support.archives import MemorySink
 
 OPTIONS = {"LeafCertTTL": "48h"}
 

@@ -39,8 +39,8 @@ from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from discovery.tasks import Pacing
 from discovery.telemetry import Metrics
-from tests.schema import SCHEMA
 from tests.state.store_helpers import config_entry, intention, uuid
+from tests.support.schema import SCHEMA
 
 LOG = logging.getLogger(__name__)
 separate_entries = mock.patch.object(leader, "MAX_BLOCK_BYTES", 0)

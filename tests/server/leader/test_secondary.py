@@ -16,9 +16,9 @@ from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RemoteErr
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
 from discovery.tasks.runtime import Runtime, use_runtime
-from tests.archives import MemorySink
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.rig import Node, start_cluster, wait_until
+from tests.support.archives import MemorySink
 
 from .test_connect_ca import active, configure, read_roots, sign
 

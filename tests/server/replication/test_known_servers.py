@@ -14,8 +14,8 @@ from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import CAPABILITIES_TAG
 from discovery.server.leader import autopilot, promotion
 from discovery.server.server import Server
-from tests.schema import SCHEMA
 from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host, wait_until
+from tests.support.schema import SCHEMA
 
 LASTING: Final = next(each for each in SCHEMA.capabilities.values() if not each.disposable)
 FALSE_TAGS: Final = {CAPABILITIES_TAG: "", "read_replica": "1", "ca": "", "acls": "0"}

@@ -17,10 +17,10 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import LogStore
-from tests.schema import SCHEMA
 from tests.server.replication.test_snapshots import snapshot_files
 from tests.server.rig import Node, start_cluster, wait_until
 from tests.storage.rig import small_disk
+from tests.support.schema import SCHEMA
 
 MIB, GIB = 1 << 20, 1 << 30
 VALUE_BYTES = 500_000

@@ -27,10 +27,10 @@ from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
-from tests.archives import MemorySink
 from tests.server.leader.test_session_timers import count_timers, create_session
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 from tests.storage.rig import small_disk
+from tests.support.archives import MemorySink
 
 OFTEN = SnapshotPolicy(threshold=50, interval=0.05, trailing=10)
 

@@ -27,9 +27,9 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
 from discovery.wire.protobuf import encode_duration, encode_message, encode_struct
-from tests.archives import MemorySink, iterate
 from tests.server.access.tokens import ROOT, start_protected_cluster
 from tests.server.rig import PORT, Node, start_cluster, wait_until
+from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 
 # Captured from Consul 1.16.4.

@@ -8,7 +8,7 @@ import msgspec
 
 from discovery.raft.messages import Entry, EntryKind
 from discovery.state.store import Result, StateStore
-from tests.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA, decode_block
 
 ReadValue = tuple[str, int] | None
 """Value and ModifyIndex of a key. None if the key does not exist."""

@@ -36,10 +36,10 @@ from discovery.server.replication.received_blocks import ReceivedBlocks
 from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.storage.recovery import recover
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
-from tests.schema import SCHEMA, decode_block
 from tests.simulation.raft.client import REFUSED
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.machine import Machine
+from tests.support.schema import SCHEMA, decode_block
 
 if TYPE_CHECKING:
     from .cluster import SimulatedCluster

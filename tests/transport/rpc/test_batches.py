@@ -16,7 +16,7 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_VALUE_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.server import RpcServer
-from tests.schema import METHODS
+from tests.support.schema import METHODS
 
 from .helpers import open_pool, start_listener
 

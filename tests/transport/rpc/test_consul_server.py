@@ -15,7 +15,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import go_msgpack, msgpack_rpc
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 from tests.transport.rpc import helpers

@@ -30,8 +30,8 @@ from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import Forwarder, LeaderForwarder, ServerList
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls import Tls, TlsOptions
-from tests.archives import MemorySink
-from tests.schema import METHODS
+from tests.support.archives import MemorySink
+from tests.support.schema import METHODS
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.usefixtures("steady_clock")

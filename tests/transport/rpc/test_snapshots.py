@@ -18,7 +18,7 @@ from discovery.transport.rpc import snapshots
 from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.transport.rpc.snapshots import SnapshotReply, SnapshotRequest, SnapshotServer, restore_snapshot, save_snapshot
 from discovery.wire import go_msgpack, msgpack_rpc
-from tests.archives import MemorySink, iterate
+from tests.support.archives import MemorySink, iterate
 
 from .helpers import ARCHIVE, FakeSnapshotDelegate, RawConnection, start_listener
 

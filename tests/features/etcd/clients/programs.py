@@ -10,7 +10,7 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 
 GO_MODULE = Path(__file__).parent / "go_client"
 PYTHON_CLIENTS = Path(__file__).parent / "python"

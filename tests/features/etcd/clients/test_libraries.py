@@ -8,7 +8,7 @@ import pytest
 
 from tests.clients.go_suite import has_suitable_go
 from tests.features.etcd.users import PASSWORD, TLS_PORT, run_protected_agent
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 
 from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run

@@ -21,7 +21,7 @@ from tests.cluster.agents import until
 from tests.cluster.network import Network, network
 from tests.features.etcd.clients.programs import run
 from tests.features.etcd.helpers import require
-from tests.namespaces import moved_into
+from tests.support.namespaces import moved_into
 
 SIZE = 3
 TIMEOUT_SECONDS = 180

@@ -15,7 +15,7 @@ import pytest
 from discovery.features.mesh.entries.kinds import KINDS
 from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent, until
 from tests.cluster.virtual_agents import run_virtual_agents
-from tests.effects import find_marked_tests
+from tests.support.effects import find_marked_tests
 from tests.transport.certificates import Authority
 
 from .cases import (

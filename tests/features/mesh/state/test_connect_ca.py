@@ -7,7 +7,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import RequestFailed
 from discovery.model.timestamp import Timestamp
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 AUTHORITY = CaAuthority(cluster_id="c", provider="consul", config={"LeafCertTTL": "72h"}, private_key="secret key")
 FIRST, SECOND = CaRoot(id="b", active=True), CaRoot(id="a", active=True)

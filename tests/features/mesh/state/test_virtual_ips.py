@@ -16,7 +16,7 @@ from discovery.model.records import Connect, NodeService, Proxy, ServiceAddress
 from discovery.model.virtual_ips import VirtualIp
 from discovery.state.digest import compute_digests
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 NAMES = ("a", "A", "b", "c", "d", "e")
 GATEWAYS = ("out", "exit")

@@ -17,7 +17,7 @@ from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
 from tests.cluster.network import Network
-from tests.namespaces import as_user, moved_into
+from tests.support.namespaces import as_user, moved_into
 from tests.transport.peers import find
 
 from .proxies import REFUSED, Mesh, new_port, request

@@ -32,7 +32,7 @@ from tests.clients.go_suite import has_suitable_go
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
 from tests.cluster.test_grpc import NO_PROXY
 from tests.cluster.test_tls_agents import files
-from tests.namespaces import package_registries
+from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 
 from .grpc_clients import GRPCIO, PROGRAMS, GrpcClient, add_instance

@@ -18,7 +18,7 @@ from discovery.model.timestamp import Timestamp
 from discovery.state.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .archives import MESH, build_archive, encode_record, pack, read_records
 

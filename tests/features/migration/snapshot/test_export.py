@@ -25,7 +25,7 @@ from discovery.model.virtual_ips import VirtualIp
 from discovery.state.config_entries import entry_topic
 from discovery.wire import archive
 from tests.cli.programs import run_in_process
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .archives import MESH, PLAIN, PROTECTED
 from .states import INDEX, NEW, OLD, Generator, Sections, build_own_archive, encode_state

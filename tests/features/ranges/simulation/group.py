@@ -12,7 +12,7 @@ from discovery.model.commands import encode_block
 from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.query import Topic
 from discovery.state.store import StateStore
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 from .environment import Environment, Violation
 from .scheduler import Future

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.agents import until
 from tests.features.etcd.clients.programs import install_python_client, run, run_in_background
-from tests.ports import free_port
+from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
 from ..postgres import NOT_ROOT

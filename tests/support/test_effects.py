@@ -1,4 +1,4 @@
-"""Each configuration key that claims an effect has a test that observes it (`tests/effects.py`)."""
+"""Each configuration key that claims an effect has a test that observes it (`tests/support/effects.py`)."""
 
 from collections.abc import Iterator
 from typing import Any, get_args
@@ -18,7 +18,7 @@ from discovery.model.records import (
     Weights,
 )
 from discovery.model.requests import RegisterRequest
-from tests.effects import find_marked_tests, list_applied_keys
+from tests.support.effects import find_marked_tests, list_applied_keys
 
 REGISTRATIONS: dict[str, type[msgspec.Struct]] = {
     "service": ServiceSpec,

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-TESTS = Path(__file__).resolve().parent
+TESTS = Path(__file__).resolve().parents[1]
 SOURCE = TESTS.parent / "src/discovery"
 
 

@@ -25,7 +25,7 @@ import pytest
 from hypothesis import Phase, settings
 from mutmut.mutation import file_mutation, mutators
 
-from tests.mutation_areas import AREAS, SLOW_TESTS, SOURCE, TESTS, expand
+from tests.support.mutation_areas import AREAS, SLOW_TESTS, SOURCE, TESTS, expand
 
 OUTPUT = Path("build/mutate")
 KILLED, TIMED_OUT, SURVIVED, NOT_RUN = "killed", "timed out", "survived", "not run by a test"

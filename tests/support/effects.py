@@ -4,8 +4,8 @@ A test has the mark `effect_of("dns_config.node_ttl")` if it gives a whole agent
 the effect where a user would see it. The mark can also be on one `pytest.param`. Fields of registrations and of configuration
 entries have their kind before a slash, as in `check/Timeout`. `test_effects.py` fails if a setting has no such test.
 
-A mark alone proves nothing. So `python -m tests.effects KEY...` runs the tests of each key with a copy of the source that ignores
-the key, and expects one of them to fail. `--random N` draws the keys.
+A mark alone proves nothing. So `python -m tests.support.effects KEY...` runs the tests of each key with a copy of the source that
+ignores the key, and expects one of them to fail. `--random N` draws the keys.
 """
 
 import argparse
@@ -25,7 +25,7 @@ import pytest
 
 from discovery.config.schema import DEPRECATED_KEYS, Effect, known_keys
 
-_ROOT: Final = Path(__file__).parents[1]
+_ROOT: Final = Path(__file__).parents[2]
 _MERGING_LINE: Final = "    settings = replace_deprecated_keys(merged)\n"
 """Line of `config/load.py` after which all sources are merged, and each key has its current name."""
 _ADJUSTING_LINE: Final = "        settings = settings | adjust(settings)\n"

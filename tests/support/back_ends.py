@@ -46,7 +46,7 @@ def _has_reason(test: pytest.Function) -> bool:
         assert mark.args, f"{test.nodeid}: the mark `processes` needs a reason from {REASONS}"
         assert set(mark.args) <= set(REASONS), f"{test.nodeid}: {mark.args} is not in {REASONS}"
         return True
-    is_in_folder = any(test.path.is_relative_to(Path(__file__).parent / folder) for folder in FOLDERS)
+    is_in_folder = any(test.path.is_relative_to(Path(__file__).parents[1] / folder) for folder in FOLDERS)
     return is_in_folder and "both_back_ends" not in test.fixturenames
 
 

@@ -18,7 +18,7 @@ from discovery.telemetry import TRACE, Counter, Family, Gauge, Histogram, LogOpt
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from tests.cluster.virtual_time import ManualClock
 from tests.local.helpers import simulate
-from tests.schema import SCHEMA
+from tests.support.schema import SCHEMA
 
 RAFT_ALERTS = {
     "raft_leader_elections_total": "counter",
@@ -72,7 +72,7 @@ def test_first_scrape_has_all_series_with_their_types() -> None:
 
 def test_every_series_is_used() -> None:
     """Check that no declared series stays zero for ever."""
-    source = Path(__file__).parent.parent / "src" / "discovery"
+    source = Path(__file__).parents[2] / "src" / "discovery"
     code = "".join(file.read_text() for file in source.rglob("*.py") if file != source / "telemetry" / "metrics.py")
     instruments = [name for name, value in vars(Metrics()).items() if isinstance(value, Counter | Gauge | Family)]
     assert len(instruments) > 80

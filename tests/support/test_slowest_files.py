@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from tests.slowest_files import SlowestFiles
+from tests.support.slowest_files import SlowestFiles
 
 
 def test_files_are_ordered_by_the_sum_of_their_tests() -> None:

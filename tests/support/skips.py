@@ -33,4 +33,4 @@ class SkipCheck:
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         for line in self._unlisted:
-            terminalreporter.write_line(f"UNLISTED SKIP {line}; install what it needs, or list it in tests/skips.py")
+            terminalreporter.write_line(f"UNLISTED SKIP {line}; install what it needs, or list it in tests/support/skips.py")
