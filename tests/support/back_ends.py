@@ -16,8 +16,8 @@ REASONS: Final = ("signals", "crashes", "disks", "memory", "child processes", "b
 """Arguments of the mark `processes`. "real clock" is for a client or server in the test that cannot wait in virtual time."""
 
 FOLDERS: Final = {
-    "client": "other programs",
-    "clients": "other programs",
+    "consul_clients": "other programs",
+    "discovery_client": "other programs",
     "features/etcd": "other programs",
     "features/mesh/proxy": "child processes",
     "features/mesh/xds": "other programs",

@@ -20,7 +20,7 @@ _FIRST: Final = (
     "tests/features/etcd/clients/",
     "tests/features/etcd/faults/",
     "tests/cluster/test_nemesis.py",
-    "tests/clients/test_generated_requests.py",
+    "tests/consul_clients/test_generated_requests.py",
     "tests/differential/",
     "tests/programs/",
     "tests/features/ranges/",

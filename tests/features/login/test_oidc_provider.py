@@ -9,8 +9,8 @@ import httpx
 import pytest
 
 from tests.cli import programs
-from tests.clients.go_suite import MODULE, has_suitable_go
 from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
+from tests.consul_clients.go_suite import MODULE, has_suitable_go
 from tests.support.namespaces import package_registries
 
 from .sso import ACL, REDIRECT, ROOT, SECRET_PART, RealProvider, build_method, call, create_method, read_query, run_real_provider
@@ -83,7 +83,9 @@ def test_secondary_datacenter_uses_the_methods_where_its_tokens_are(
         until(lambda: call(secondary, "PUT", "kv/a", b"1", (tmp_path / "token").read_text())[0] == 200, "the role")
 
 
-@pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires")
+@pytest.mark.skipif(
+    not has_suitable_go(), reason="go is not in PATH, or older than tests/consul_clients/go_client/go.mod requires"
+)
 def test_go_client_creates_the_method_and_logs_in(provider: RealProvider, tmp_path: Path) -> None:
     with package_registries():
         subprocess.run(["go", "build", "-o", tmp_path / "oidc", "./oidc"], cwd=MODULE, check=True)

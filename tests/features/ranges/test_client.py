@@ -22,7 +22,7 @@ from discovery.model.requests import IndexedDirEntries, KeyRequest
 from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
-from tests.client.servers import until
+from tests.discovery_client.servers import until
 
 from .test_group_client import RANGE, WRITE, Rig, rig
 

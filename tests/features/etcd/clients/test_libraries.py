@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.go_suite import has_suitable_go
+from tests.consul_clients.go_suite import has_suitable_go
 from tests.features.etcd.users import PASSWORD, TLS_PORT, run_protected_agent
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority

@@ -19,7 +19,7 @@ from tests.cluster.agents import until
 
 from .proxies import Mesh
 
-PROGRAMS: Final = Path(__file__).parents[3] / "clients" / "grpc_client"
+PROGRAMS: Final = Path(__file__).parents[3] / "consul_clients" / "grpc_client"
 GRPCIO: Final = (sys.executable, str(PROGRAMS / "main.py"))
 
 

@@ -28,10 +28,10 @@ from discovery.features.mesh.xds.reads import DnsRules
 from discovery.model.errors import InvalidRequest
 from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
-from tests.clients.go_suite import has_suitable_go
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
 from tests.cluster.test_grpc import NO_PROXY
 from tests.cluster.test_tls_agents import files
+from tests.consul_clients.go_suite import has_suitable_go
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 
@@ -47,7 +47,7 @@ def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     if request.param == "grpcio":
         return GRPCIO
     if not has_suitable_go(PROGRAMS):
-        pytest.skip("go is not in PATH, or older than tests/clients/grpc_client/go.mod requires")
+        pytest.skip("go is not in PATH, or older than tests/consul_clients/grpc_client/go.mod requires")
     path = tmp_path_factory.mktemp("go") / "client"
     with package_registries():
         subprocess.run(["go", "build", "-o", path], cwd=PROGRAMS, check=True)

@@ -35,7 +35,9 @@ EXPECTED_FAILURES = {
 # Only a Go compiler can run these tests. `scripts/test` must pass with Python alone.
 pytestmark = [
     pytest.mark.timeout(1200),
-    pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires"),
+    pytest.mark.skipif(
+        not has_suitable_go(), reason="go is not in PATH, or older than tests/consul_clients/go_client/go.mod requires"
+    ),
 ]
 
 

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 
 from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
 
-APPLICATIONS = "tests.client.applications"
+APPLICATIONS = "tests.discovery_client.applications"
 SERVERS = {
     "aiohttp": APPLICATIONS,
     "aiohttp-uvloop": f"{APPLICATIONS} uvloop",
