@@ -17,7 +17,7 @@ import pytest
 from tests.cluster.agents import Agent
 from tests.transport.peers import needs
 
-from . import test_newer_messages as newer
+from . import test_hand_built_messages as newer
 from .reads import DATA, Read, Request, list_reads
 from .test_consul import IS_OLD, ConsulAgent
 from .test_rpc_methods import SETTINGS, create_pair, fill_in, run_pairs, run_step, wait_for
@@ -305,7 +305,7 @@ APPLIED_BY_CLIENT: Final = {"pretty", "cached", "leader", "consistent", "max_sta
 
 
 def read_as_newer_client(target: Target, template: str, request: Request) -> Result:
-    """Send the message that a client of 1.16.4 sends for a request. It is built by hand, like those of `test_newer_messages`."""
+    """Send the message that a client of 1.16.4 sends for a request. It is built by hand, as in `test_hand_built_messages`."""
     method, path_field, reply_field, fields = MESSAGES[template]
     params = {name: fill_in(value, target.ids) for name, value in request.params.items()}
     tags, meta = (params.pop(name).split("|") if name in params else [] for name in ("tag", "node-meta"))

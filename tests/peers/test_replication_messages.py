@@ -27,7 +27,7 @@ from tests.features.migration.snapshot.archives import MESH
 from tests.support.schema import SCHEMA
 
 from .test_consul import run_agent
-from .test_newer_messages import READ, call, change, pack, unpack
+from .test_hand_built_messages import READ, call, change, pack, unpack
 
 PERMISSIONS: Final = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
 KINDS_OF_1_9: Final = [*consul_intentions.KINDS_OF_1_8, "service-intentions"]
