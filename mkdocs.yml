@@ -36,12 +36,12 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 exclude_docs: configuration-keys.yml
 hooks:
-  - scripts/docs_hooks/configuration_reference.py
-  - scripts/docs_hooks/entry_reference.py
-  - scripts/docs_hooks/http_reference.py
-  - scripts/docs_hooks/repository_files.py
-  - scripts/docs_hooks/link_titles.py
-  - scripts/docs_hooks/search_order.py
+  - scripts/support/docs_hooks/configuration_reference.py
+  - scripts/support/docs_hooks/entry_reference.py
+  - scripts/support/docs_hooks/http_reference.py
+  - scripts/support/docs_hooks/repository_files.py
+  - scripts/support/docs_hooks/link_titles.py
+  - scripts/support/docs_hooks/search_order.py
 validation:
   omitted_files: warn
   absolute_links: warn

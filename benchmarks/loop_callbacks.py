@@ -374,7 +374,7 @@ def main() -> None:
         cluster = Cluster(folder, options.servers, flags=["-log-level=info", f"-hcl={SETTINGS}"], addresses=addresses)
         traces = [trace(server, folder, with_stacks=options.stacks) for server in cluster.servers]
         for server in cluster.servers if options.acl else ():
-            server.prefix.append("scripts/with-acls")
+            server.prefix.append("scripts/support/with-acls")
         stack.callback(cluster.stop)
         for server in cluster.servers:
             server.start()

@@ -5,7 +5,7 @@
 Each system runs alone, as one server on loopback. One page is real. The other open pages only repeat its requests, because a
 hundred pages would measure the browser. At the end, our server starts again as `traced_agent` to find its longest callback.
 With `--history-rows`, it then has a history of that size, and the timeline of a service with 200 instances is measured too.
-Needs `chromium` in PATH. Consul is that of scripts/get-peers, unless `--consul` names another one. '' leaves it out.
+Needs `chromium` in PATH. Consul is that of scripts/support/get-peers, unless `--consul` names another one. '' leaves it out.
 """
 
 import argparse

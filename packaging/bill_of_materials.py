@@ -98,8 +98,8 @@ def describe_debian_package(package: str, files: list[str]) -> Component:
 
 
 def describe_web_libraries() -> Iterator[Component]:
-    """Yield the packages that scripts/vendor-ui has copied, each with a file NAME-license.txt."""
-    locked = json.loads((PROJECT / "scripts/ui-packages/package-lock.json").read_text())["packages"]
+    """Yield the packages that scripts/support/vendor-ui has copied, each with a file NAME-license.txt."""
+    locked = json.loads((PROJECT / "scripts/support/ui-packages/package-lock.json").read_text())["packages"]
     for file in AGENT.files or ():
         if file.match("static/*/*-license.txt"):
             [name] = [

@@ -111,6 +111,7 @@ def test_no_message_or_page_installs_the_project_by_name() -> None:
     """The project is not published, so a registry would deliver a package of a different author."""
     for command in ("pip install -U discovery", "pipx install 'discovery-agent'", "install `discovery[etcd]`"):
         assert INSTALL_BY_NAME.search(command)
-    patterns = ("*.md", "docs/*.*", "src/discovery/**/*.py", "examples/**/*.md", "examples/**/*.py", "config/*", "scripts/*")
+    patterns: tuple[str, ...] = ("*.md", "docs/*.*", "src/discovery/**/*.py", "examples/**/*.md", "examples/**/*.py", "config/*")
+    patterns += ("scripts/*", "scripts/suites/*", "scripts/support/*")
     files = [path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()]
     assert [path for path in files if INSTALL_BY_NAME.search(path.read_text())] == []

@@ -71,7 +71,7 @@ def create_parser(description: str | None, peers: Sequence[str] = ("consul",), r
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     for peer in peers:
         parser.add_argument(
-            f"--{peer}", default=find(peer), help="Program. Default: that of scripts/get-peers. '' leaves it out."
+            f"--{peer}", default=find(peer), help="Program. Default: that of scripts/support/get-peers. '' leaves it out."
         )
     parser.add_argument(
         "--discovery", default=shlex.join([sys.executable, "-m", "discovery"]), help="Program. Default: this checkout."

@@ -20,7 +20,7 @@ OUTPUT = FOLDER.parent.parent / "build/conformance"
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/conformance", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/suites/conformance", description=__doc__)
     parser.add_argument("--set", action="append", choices=SETS, help="Set of scenarios. Repeatable. Default: all.")
     parser.add_argument("--only", action="append", metavar="PATTERN", help="Shell pattern for names or topics. Repeatable.")
     parser.add_argument("--fast", action="store_true", help="Leave out the scenarios that are marked as slow.")

@@ -99,7 +99,7 @@ def check(server: Server, scenario: Scenario, run: str = "") -> list[str]:
     path = scenario.get_recording_file()
     recording = json.loads(path.read_text(encoding="utf-8"))["scenarios"].get(scenario.name) if path.exists() else None
     if recording is None or recording["digest"] != compute_digest(scenario.definition):
-        raise ScenarioError(f"{scenario.name} is new or has changed. Record it with scripts/conformance --record.")
+        raise ScenarioError(f"{scenario.name} is new or has changed. Record it with scripts/suites/conformance --record.")
     lines = []
     steps = zip(scenario.definition["steps"], recording["steps"], Runner(server, run).run(scenario.definition), strict=True)
     for number, (step, want, got) in enumerate(steps, 1):

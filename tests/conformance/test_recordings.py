@@ -1,4 +1,7 @@
-"""The recordings of Consul 1.16.4, without the scenarios that are slow or need a fast machine. `scripts/conformance` runs all."""
+"""The recordings of Consul 1.16.4, without the scenarios that are slow or need a fast machine.
+
+`scripts/suites/conformance` runs all.
+"""
 
 import contextlib
 from collections.abc import Iterator

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.agents import Agent, until
 from tests.support.namespaces import package_registries
 
-SUITE = Path(__file__).parents[2] / "scripts/py-consul-suite"
+SUITE = Path(__file__).parents[2] / "scripts/suites/py-consul-suite"
 EXIT_CODE_UNAVAILABLE = 77
 """Exit code of the script if the suite cannot be started."""
 TIMEOUT_SECONDS = 1200.0

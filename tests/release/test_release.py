@@ -201,7 +201,9 @@ def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents:
 
 def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Path) -> None:
     listed = {name: component["version"] for name, component in read_components(dist, "npm").items()}
-    assert listed.items() <= json.loads((PROJECT / "scripts/ui-packages/package.json").read_text())["dependencies"].items()
+    assert (
+        listed.items() <= json.loads((PROJECT / "scripts/support/ui-packages/package.json").read_text())["dependencies"].items()
+    )
     static = contents / "_internal/discovery/features/ui/static"
     # hooks.js is part of Preact.
     scripts = {path.stem for path in static.glob("vendor/*.js")} - {"hooks"}

@@ -1,4 +1,4 @@
-"""Replacement of the files in `previous/` by those of this checkout (`scripts/record-release`)."""
+"""Replacement of the files in `previous/` by those of this checkout (`scripts/support/record-release`)."""
 
 import itertools
 import json

@@ -1,6 +1,6 @@
 """Data that release 0.2.0 has written. Its backups still exist, and an upgraded cluster may still have its log and snapshots.
 
-`scripts/record-release` wrote the files in `oldest/`, and no longer changes them.
+`scripts/support/record-release` wrote the files in `oldest/`, and no longer changes them.
 """
 
 import json

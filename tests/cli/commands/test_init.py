@@ -358,5 +358,5 @@ def test_run_that_does_not_fit_the_directory_changes_nothing(
 
 @pytest.mark.timeout(400)
 def test_secure_demo_resolves_a_service_without_manual_steps() -> None:
-    output = subprocess.check_output([sys.executable, Path(__file__).parents[3] / "scripts/demo_secure.py"], text=True)
+    output = subprocess.check_output([sys.executable, Path(__file__).parents[3] / "scripts/support/demo_secure.py"], text=True)
     assert "web.service.consul A 127.0.0.14" in output

@@ -7,7 +7,7 @@ from playwright.sync_api import ConsoleMessage, Locator, Page, expect
 from tests.cluster.agents import HTTP_PORT, Agent
 
 ROOT = Path(__file__).parents[3]
-_AXE = ROOT / "scripts/ui-packages/node_modules/axe-core/axe.min.js"
+_AXE = ROOT / "scripts/support/ui-packages/node_modules/axe-core/axe.min.js"
 _FIND_VIOLATIONS = """async (options) => {
     const { violations } = await axe.run({ resultTypes: ["violations"], ...options });
     return violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);

@@ -27,7 +27,7 @@ def npm_packages(tmp_path_factory: pytest.TempPathFactory) -> None:
     if not shutil.which("npm"):
         pytest.skip("needs npm")
     with package_registries():
-        subprocess.run([ROOT / "scripts/vendor-ui", tmp_path_factory.mktemp("vendor")], check=True)
+        subprocess.run([ROOT / "scripts/support/vendor-ui", tmp_path_factory.mktemp("vendor")], check=True)
 
 
 # Playwright occupies the event loop of the thread, so it must stop before asynchronous tests of other folders run.

@@ -27,7 +27,7 @@ _PAGES = {
 
 @pytest.mark.usefixtures("npm_packages")
 def test_code_is_formatted_typed_and_vendored_unchanged() -> None:
-    result = subprocess.run([ROOT / "scripts/check-ui"], capture_output=True, text=True)
+    result = subprocess.run([ROOT / "scripts/support/check-ui"], capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 
 

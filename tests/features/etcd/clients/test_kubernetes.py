@@ -1,4 +1,4 @@
-"""Kubernetes' API server, unchanged, with its objects in etcd's keyspace. `scripts/etcd-clients` installs it."""
+"""Kubernetes' API server, unchanged, with its objects in etcd's keyspace. `scripts/suites/etcd-clients` installs it."""
 
 import json
 import urllib.error

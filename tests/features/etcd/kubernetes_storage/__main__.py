@@ -52,7 +52,7 @@ def run_package(module: Path, package: str, pattern: str) -> Results:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="scripts/kubernetes-storage", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/suites/kubernetes-storage", description=__doc__)
     parser.add_argument("--packages", nargs="+", choices=PACKAGES, default=PACKAGES)
     parser.add_argument("--run", default="", metavar="PATTERN", help="regular expression for the names of the tests")
     options = parser.parse_args()

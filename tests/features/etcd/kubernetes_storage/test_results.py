@@ -1,4 +1,4 @@
-"""The comparison of `scripts/kubernetes-storage` reports each difference from the list of known failures."""
+"""The comparison of `scripts/suites/kubernetes-storage` reports each difference from the list of known failures."""
 
 from collections.abc import Mapping
 from pathlib import Path

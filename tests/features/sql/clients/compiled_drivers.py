@@ -1,4 +1,4 @@
-"""JDBC and pgx, with TLS and ACLs. They are downloaded and compiled, so only `scripts/sql-clients` collects this file."""
+"""JDBC and pgx, with TLS and ACLs. They are downloaded and compiled, so only `scripts/suites/sql-clients` collects this file."""
 
 import os
 import subprocess

@@ -1,7 +1,7 @@
 """One protobuf class for each message of `etcd.proto`.
 
-`scripts/etcd_messages.py` compiles that file to `etcd.binpb` and writes the type hints in `__init__.pyi`. Unlike generated Python
-code, these descriptors work with every version of `protobuf`.
+`scripts/support/etcd_messages.py` compiles that file to `etcd.binpb` and writes the type hints in `__init__.pyi`. Unlike
+generated Python code, these descriptors work with every version of `protobuf`.
 """
 
 from importlib.resources import files

@@ -1,4 +1,4 @@
-# Generated from etcd.proto by scripts/etcd_messages.py. Do not edit.
+# Generated from etcd.proto by scripts/support/etcd_messages.py. Do not edit.
 from collections.abc import MutableSequence
 from typing import Any, ClassVar, Self, dataclass_transform
 

@@ -12,7 +12,7 @@ from discovery.config import schema
 from discovery.config.schema import Effect, Key
 from discovery.model.value_types import ValueType
 
-_DESCRIPTIONS = Path(__file__).parents[2] / "docs/configuration-keys.yml"
+_DESCRIPTIONS = Path(__file__).parents[3] / "docs/configuration-keys.yml"
 _PLACEHOLDER = re.compile(r"<!-- configuration keys: (\w+) -->")
 _OTHER_NAMES = {"aliases": schema.KEY_ALIASES, "deprecated": schema.DEPRECATED_KEYS, "removed": schema.REMOVED_KEYS}
 _TYPE_NAMES = {

@@ -1,6 +1,6 @@
 """Compile `src/discovery/features/etcd/api/messages/etcd.proto` to descriptors and type hints.
 
-Usage: .venv/bin/python scripts/etcd_messages.py [OUTPUT_DIRECTORY]
+Usage: .venv/bin/python scripts/support/etcd_messages.py [OUTPUT_DIRECTORY]
 """
 
 import subprocess
@@ -11,14 +11,14 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-PACKAGE = Path(__file__).resolve().parent.parent / "src/discovery/features/etcd/api/messages"
+PACKAGE = Path(__file__).resolve().parents[2] / "src/discovery/features/etcd/api/messages"
 SCALARS = {
     FieldDescriptorProto.TYPE_BOOL: "bool",
     FieldDescriptorProto.TYPE_BYTES: "bytes",
     FieldDescriptorProto.TYPE_STRING: "str",
 }
 PREAMBLE = """\
-# Generated from etcd.proto by scripts/etcd_messages.py. Do not edit.
+# Generated from etcd.proto by scripts/support/etcd_messages.py. Do not edit.
 from collections.abc import MutableSequence
 from typing import Any, ClassVar, Self, dataclass_transform
 
