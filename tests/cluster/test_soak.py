@@ -7,7 +7,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from benchmarks.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, find_trend
+
+from tests.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, find_trend
 
 
 @pytest.mark.parametrize(
@@ -32,7 +33,7 @@ def test_verdict_tells_growth_from_noise(resource: Resource, value_at: Callable[
 
 def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
     """The agents still load modules during such a short run, so both verdicts are valid."""
-    command = [sys.executable, "-m", "benchmarks.soak", "0.05", "--output", str(tmp_path)]
+    command = [sys.executable, "-m", "tests.soak", "0.05", "--output", str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True)
     assert "Report, picture and logs are in" in result.stdout, result.stdout + result.stderr
     report = (tmp_path / "report.txt").read_text()

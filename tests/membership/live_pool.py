@@ -1,7 +1,7 @@
 """Measurements of a gossip pool of real processes on loopback with LAN timing.
 
 They include the time until all members see each other, the time until crashes are known, and the network traffic.
-`benchmarks/live_gossip.py` runs them, and fails if a result exceeds its limit.
+`tests/membership/live_gossip.py` runs them, and fails if a result exceeds its limit.
 """
 
 import asyncio

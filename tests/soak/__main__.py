@@ -18,12 +18,12 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from benchmarks.loop_callbacks import registration
+
+from discovery.state import change_feed
 from tests.cluster.activity import FAILURES, Activity, ProtectedCluster
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent, running
 from tests.cluster.garbage_agent import HeapReport
-
-from benchmarks.loop_callbacks import registration
-from discovery.state import change_feed
 
 from .report import draw_charts, format_tables
 from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESOURCES, TASKS, Resource, find_trend
