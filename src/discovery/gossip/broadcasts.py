@@ -11,14 +11,14 @@ from typing import Final
 import msgspec
 
 _MIN_MESSAGE_BYTES: Final = 3
-"""Length in bytes below which no message can be."""
+"""Minimum length of any gossip message, in bytes."""
 
 
 class _Entry(msgspec.Struct, order=True):
     transmissions: int
     _negative_size: int
     _negative_sequence: int
-    """Unique, so that a comparison never reaches the fields below."""
+    """Negated sequence number. It is unique, so that comparing two messages never reaches the later fields."""
     message: bytes
     name: str | None
     on_finished: Callable[[float], None] | None
@@ -62,7 +62,10 @@ class BroadcastQueue:
             self._drop(self._queue[-1], now)
 
     def take(self, available: int, overhead: int, now: float) -> list[bytes]:
-        """Return messages for one packet. With `overhead` bytes for each, they fit into `available` bytes."""
+        """Return messages for one packet.
+
+        Together they fit into `available` bytes, counting `overhead` extra bytes for each.
+        """
         if not self._queue:
             return []
         taken: list[_Entry] = []

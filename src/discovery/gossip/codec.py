@@ -23,15 +23,18 @@ T = TypeVar("T", bound=WireStruct)
 
 MAX_DECOMPRESSED_PACKET_BYTES: Final = 65_536
 MAX_STREAM_BYTES: Final = 40 << 20
-"""Limit for the message of a stream after decompression."""
+"""Maximum size of a stream's message after decompression."""
 COMPOUND_OVERHEAD: Final = 2
-"""Bytes of a compound header, and of the length of each part."""
+"""Size in bytes of a compound message's header, and also of the length field for each of its parts."""
 
 MAX_ITEMS: Final = 1024
-"""Limit for the entries of each map or list in a packet."""
+"""Maximum number of entries in each map or list of a packet."""
 
 _MAX_CONTAINERS: Final = 16_384
-"""Limit for all maps and lists in one value. The state of Serf has the most: one map for each recent user event."""
+"""Maximum total number of maps and lists in one value.
+
+Serf's state needs the most: one map for each recent user event.
+"""
 
 UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
 """Exceptions of the library for invalid msgpack."""
@@ -74,7 +77,10 @@ def unpack(data: bytes, struct_type: type[T], max_items: int = MAX_ITEMS) -> T:
 
 
 class ContainerLimit:
-    """Limit for the maps and lists in one value. Nested ones could otherwise contain millions of values."""
+    """Counter that limits the total number of maps and lists in one decoded value.
+
+    With only a limit for the length of each, nested maps and lists could contain millions of values.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -89,7 +95,10 @@ class ContainerLimit:
 
 
 def unpack_value(data: bytes, max_items: int = MAX_ITEMS) -> Any:
-    """Decode one untyped value, with text as bytes. Raises `MalformedMessage`, also if a map or list exceeds `max_items`."""
+    """Decode one untyped value, with text as bytes.
+
+    Raises `MalformedMessage` if the data is invalid, or if a map or list has more than `max_items` entries.
+    """
     limit = ContainerLimit(_MAX_CONTAINERS)
     try:
         return msgpack.unpackb(
@@ -273,7 +282,7 @@ def compress_message(data: bytes) -> bytes:
 
 
 def decompress_message(compressed: Compressed, limit: int) -> bytes:
-    """Decompress a message. Raises `MalformedMessage`, also if the result exceeds `limit` bytes."""
+    """Decompress a message. Raises `MalformedMessage` if it is invalid or the result exceeds `limit` bytes."""
     steps = decompress_message_in_steps(compressed, limit)
     while True:
         try:

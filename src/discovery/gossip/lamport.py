@@ -8,7 +8,10 @@ T = TypeVar("T")
 
 RING_SIZE: Final = 512
 _MAX_LEAP: Final = 1 << 32
-"""Greatest difference to the time of another node. Clocks count messages, so no pool of real members comes close to it."""
+"""Maximum amount by which a received Lamport time may be ahead of this node's clock.
+
+Clocks count messages, so no pool of real members comes close to this difference.
+"""
 _MAX_ITEMS_PER_TIME: Final = 1024
 
 
@@ -39,7 +42,10 @@ class LamportClock:
 
 
 class LamportRing(Generic[T]):
-    """Items of the last `RING_SIZE` Lamport times. Items older than `min_time` are ignored."""
+    """Ring buffer that detects duplicate messages.
+
+    It stores the items of the last `RING_SIZE` Lamport times, and ignores items older than `min_time`.
+    """
 
     def __init__(self) -> None:
         self.clock = LamportClock()

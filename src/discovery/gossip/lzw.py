@@ -82,7 +82,7 @@ def compress(data: bytes) -> bytes:
 
 
 def decompress(data: bytes, limit: int) -> bytes:
-    """Decompress a whole stream. Raises `CorruptLzw`, also if the result exceeds `limit` bytes."""
+    """Decompress a whole stream. Raises `CorruptLzw` if it is invalid or the result exceeds `limit` bytes."""
     steps = decompress_in_steps(data, limit)
     while True:
         try:

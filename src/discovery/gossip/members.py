@@ -32,12 +32,15 @@ MAX_NAME_BYTES: Final = 256
 
 
 def is_newer(incarnation: int, other: int) -> bool:
-    """Compare two incarnations as serial numbers (RFC 1982). One that is ahead by more than half of the range counts as older."""
+    """Return whether `incarnation` is newer than `other`, as serial numbers that wrap around (RFC 1982).
+
+    A number that is ahead by more than half of the range counts as older.
+    """
     return 0 < ((incarnation - other) & MAX_INCARNATION) < _HALF_RANGE
 
 
 def next_incarnation(incarnation: int) -> int:
-    """Return the next serial number. 1 follows the highest one, because 0 stands for a node that is not known yet."""
+    """Return the next incarnation. The highest number wraps around to 1, because 0 stands for an unknown node."""
     return incarnation % MAX_INCARNATION + 1
 
 
@@ -127,7 +130,10 @@ class Decision(Enum):
     IGNORE = auto()
     ACCEPT = auto()
     REFUTE = auto()
-    """The message is about the local node and wrong. It may be outdated too: its sender believes it."""
+    """The message is about the local node and is wrong, so the local node must correct it.
+
+    This applies even to an outdated message, because its sender still believes it.
+    """
     CONFIRM = auto()
     """Another node suspects a node that is already suspect."""
     CONFLICT = auto()
@@ -135,7 +141,9 @@ class Decision(Enum):
 
 
 def evaluate_alive(node: Node, alive: Alive, *, is_local: bool, can_reclaim_name: bool) -> Decision:
-    """Decide about an alive message. `can_reclaim_name`: another address may take over the name of the node.
+    """Return the effect of an alive message on a known node.
+
+    `can_reclaim_name` is true if a node at another address may take over the name.
 
     The local node refutes every message about itself that differs from its own state. A restarted node thus gets past the
     incarnation that its peers remember.
@@ -227,7 +235,8 @@ class Members:
     def select_for_push_pull(self, updated_since: float, min_count: int) -> list[Node]:
         """Return the nodes to include in a periodic push/pull.
 
-        These are the local node and all nodes updated since then, and random other nodes if there are fewer than `min_count`.
+        These are the local node and all nodes that were updated since `updated_since`. Random other nodes are added if there are
+        fewer than `min_count`.
         """
         selected = [node for node in self._probe_order if node is self.local_node or node.updated_at >= updated_since]
         others = self.sample(
@@ -236,7 +245,10 @@ class Members:
         return selected + others
 
     def sample(self, count: int, accept: Callable[[Node], bool]) -> list[Node]:
-        """Return up to `count` different nodes that `accept` returns True for. In large clusters, limit the number of draws."""
+        """Return up to `count` different random nodes that `accept` returns True for.
+
+        In a large cluster, the number of random draws is limited, so the result may miss suitable nodes.
+        """
         if count <= 0:
             return []
         total = len(self._probe_order)

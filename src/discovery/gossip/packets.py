@@ -21,17 +21,17 @@ from .messages import Compressed, Kind
 from .security import ENCRYPTION_OVERHEAD, CannotDecrypt, Protection
 
 MAX_PACKET_BYTES: Final = 1400
-"""Size of a packet that every network path can carry. The checksum is not included."""
+"""Maximum size of a sent packet without its checksum, chosen so that every network path can carry it."""
 
 MAX_USER_MESSAGE_BYTES: Final = MAX_PACKET_BYTES - ENCRYPTION_OVERHEAD - 2 * COMPOUND_OVERHEAD - 1
-"""Size of a user message that fits into a packet with all layers."""
+"""Maximum size of a user message that still fits into a packet with encryption and all headers."""
 
 _MAX_DEPTH: Final = 4
-"""Limit for nested compound and compressed messages."""
+"""Maximum depth to which compound and compressed messages may be nested."""
 _MAX_COMPRESSED_BYTES: Final = 8192
-"""Limit for the compressed messages of a packet. Other members send packets of up to 1400 bytes."""
+"""Maximum total size of the compressed messages in a packet. Other members send packets of up to 1400 bytes."""
 _MAX_MESSAGES: Final = 512
-"""Limit for the messages of one packet. The rest is ignored."""
+"""Maximum number of messages in one packet. Further messages are ignored."""
 
 
 class Packet(NamedTuple):
@@ -53,9 +53,10 @@ class _TooLarge(Exception):
 
 
 class _Decoding:
-    """Packet that is being decoded, and the limits for the sums of its compressed and decompressed messages.
+    """State of decoding one packet, with limits for the total size of its compressed and its decompressed messages.
 
-    Compressed and compound messages may contain each other: without common limits, one packet could contain gigabytes.
+    Compound and compressed messages may contain each other. With only a limit for each message, one packet could expand to
+    gigabytes.
     """
 
     def __init__(self, packet: DecodedPacket) -> None:

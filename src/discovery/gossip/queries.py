@@ -189,7 +189,7 @@ class Queries:
                 self._context.send(relayed, (relay.address, relay.port), relay.name)
 
     def receive_response(self, response: QueryResponse) -> None:
-        """Store the response to a query of this node. Only the first response of each node counts, and acks do not."""
+        """Store the response to a query of this node. Only the first response of each node is stored, and acks are ignored."""
         key = (response.l_time, response.id)
         pending = self._pending.get(key)
         if pending is None or response.flags & FLAG_ACK:
@@ -210,7 +210,10 @@ class Queries:
 
 
 def _matches_expression(expression: str, value: str) -> bool:
-    """Return whether a tag value contains a match. RE2, like Go, takes linear time for any expression."""
+    """Return whether a regular expression matches a part of a tag value.
+
+    It uses RE2, which, like Go, takes linear time for any expression.
+    """
     if len(expression) > _MAX_EXPRESSION_LENGTH:
         raise MalformedMessage(f"tag filter has {len(expression)} characters, the limit is {_MAX_EXPRESSION_LENGTH}")
     try:

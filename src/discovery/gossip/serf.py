@@ -1,18 +1,28 @@
 """Serf on top of SWIM: members with tags and a status, graceful leaves, user events, and state that survives a restart.
 
-SWIM detects whether a node responds. Serf knows whether it left on purpose: a leaving node first broadcasts a leave intent, so
-that it counts as left and not as failed. Intents may arrive late, repeatedly, or before their node is known. Each has a Lamport
-time, and only an intent that is newer than the status time of the member takes effect. That time is updated even if the status
-does not change. Otherwise two nodes could send each other the same intent forever.
+The problem: SWIM only detects whether a node responds, but the cluster must also know whether a node has failed or has left on
+purpose. So a node announces its plans in *intents*: gossip messages that say that it joins or leaves.
+
+Intents may arrive late, repeatedly, or before their node is known. So each intent has a Lamport time, and each member has a
+*status time*, which is that of the latest intent about it. The rule: only an intent that is newer than the status time takes
+effect and is passed on. The status time is updated even if the status does not change. Otherwise two nodes could send each other
+the same intent forever.
+
+1. B broadcasts a leave intent with time 8. A marks B as leaving.
+2. B's old join intent with time 3 arrives late at A, which ignores it.
+3. SWIM reports that B is dead. A marks B as left. Without the leave intent, A would mark B as failed.
+
+These are the changes of a member's status:
 
     alive --leave intent--> leaving --dead--> left          alive --dead--> failed --leave intent--> left
     leaving --join intent--> alive                          any status --alive message--> alive
 
 Only an intent makes a member "left". SWIM's state LEFT does not: every host can send a dead message in the name of a node.
 
-Clusters stay apart by two tags, which are our addition. Members that store the data of a cluster name it in `CLUSTER_TAG`. Each
-other member is in the cluster of these, and says so in `MEMBER_OF_TAG`, as long as one of them is alive. After that it may join
-any cluster, such as one that replaces the old one. Members without both tags, such as Consul agents, are accepted everywhere.
+Two tags, which are our addition, keep different clusters from merging. Members that store the data of a cluster, its servers,
+name the cluster in `CLUSTER_TAG`. Every other member copies this name into its `MEMBER_OF_TAG` as long as one of these servers is
+alive. After that, the member may join any cluster, such as one that replaces the old one. Members with neither tag, such as
+Consul agents, are accepted everywhere.
 """
 
 import math
@@ -73,14 +83,17 @@ VSN: Final = bytes((1, 5, 2, 2, 5, 4))
 """Versions that Consul uses: memberlist's protocol 1 to 5, currently 2; Serf's protocol 2 to 5, currently 4."""
 
 USER_EVENT_LIMIT_BYTES: Final = 512
-"""Limit for the name and payload of a user event, and for its encoded message."""
+"""Maximum size of a user event. It applies to name and payload together, and also to the encoded message."""
 
 MEMBER_OF_TAG: Final = "member_of"
 
 _RELAY_MIN_VERSION: Final = 5
 """Minimum version of Serf's protocol for relayed responses."""
 _MAX_CLUSTER_BYTES: Final = 32
-"""A longer, forged `CLUSTER_TAG` could make the tags of this node too large."""
+"""Maximum length of a valid `CLUSTER_TAG`.
+
+This node copies the value into its own tags, which a longer, forged value could make too large.
+"""
 _BROADCAST_TIMEOUT: Final = 5.0
 _REAP_INTERVAL: Final = 15.0
 _RECONNECT_INTERVAL: Final = 30.0
@@ -89,7 +102,10 @@ _MAX_INTENTS: Final = 4096
 _DENIAL_INTERVAL: Final = 1.0
 """Minimum time between two join intents with which this node denies its death."""
 _MIN_STATE_ITEMS: Final = 16_384
-"""Limit for the members in the state of another node, in a small pool. It includes those that left within the last day."""
+"""Maximum number of members in the state that another node sends, unless this pool is large enough to need more.
+
+The state also includes the members that left within the last day.
+"""
 
 
 class RefusedMerge(Exception):
@@ -116,13 +132,23 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Address at which other members reach this one."""
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     incarnation: int = 1
-    """First incarnation. If it is higher than in earlier runs, recorded messages of these have no effect."""
+    """Incarnation number with which this node starts.
+
+    If it is higher than in earlier runs, an attacker cannot replay messages of those runs.
+    """
     timing: Timing = LAN
     merge_check: Callable[[Sequence[Member]], None] = accept_all_members
     identity_tag: str = ""
-    """Tag that identifies a member, like its name. `merge_check` sees a new member together with a live one of the same value."""
+    """Name of the tag that identifies a member in addition to its name.
+
+    If a new member has the same value as a live member, `merge_check` gets both members together.
+    """
     has_join_addresses: bool = False
-    """Whether the caller finds the cluster by itself. This node then never joins the new owner of a member's address."""
+    """Whether the caller has its own addresses for joining the cluster.
+
+    If so, this node checks the name of a missing member before it reconnects, so that it never joins a different node that now
+    has the member's address.
+    """
     reconnect_timeout: float = 72 * 3600.0
     """Time after which a failed member is removed. Until then, this node tries to reconnect to it."""
     tombstone_timeout: float = 24 * 3600.0
@@ -168,7 +194,7 @@ def _create_member(name: str, address: Address, tags: dict[str, str], status: Me
 
 
 class _RecentIntent(msgspec.Struct, frozen=True):
-    """Latest intent about a node that is not known yet, or no longer."""
+    """Latest join or leave intent about a node that is not in the member list: it is not known yet, or was removed."""
 
     status: MemberStatus
     time: int
@@ -195,7 +221,10 @@ class Serf:
         self._denial: Timer | None = None
         self._recent_intents: dict[str, _RecentIntent] = {}
         self._pruned: dict[str, _RecentIntent] = {}
-        """Members that were pruned lately. Push/pulls name them, because a member may have missed the intent."""
+        """Members that were recently removed by a leave intent with `prune`.
+
+        Push/pulls list them, because another member may have missed that intent.
+        """
         self._events: list[Event] = []
         self._protection = protection
         self._queries = Queries(self, protection, self._timers, rng, options.timing.gossip_interval)
@@ -324,7 +353,11 @@ class Serf:
         return self.swim.join(destination)
 
     def reconnect(self, name: str, address: Address) -> None:
-        """Contact a member that is missing. Its address may have a new owner, which must not be drawn into this cluster."""
+        """Try to reconnect to a missing member.
+
+        A node of another cluster may have the member's address by now. So the name is checked first if this node is in a known
+        cluster or has its own addresses for joining.
+        """
         self.swim.reconnect(address, name if self._options.has_join_addresses or self._find_cluster() else "")
 
     def broadcast_join(self, now: float) -> None:
@@ -472,7 +505,7 @@ class Serf:
         self._emit(ClaimRefuted(outdated))
 
     def _deny_leave(self, now: float) -> None:
-        """Broadcast a join intent, at once or when enough time has passed since the last one."""
+        """Broadcast a join intent to show that this node has not left. At most one is sent per `_DENIAL_INTERVAL`."""
         if self._denial is None:
             self._denial = self._timers.call_at(max(now, self._next_denial_at), self._send_denial)
 
@@ -498,7 +531,10 @@ class Serf:
         return None
 
     def _find_twin(self, newcomer: Member, now: float) -> Member | None:
-        """Return the other member with the same identity. It counts as alive until it has had time to refute its death."""
+        """Return the other member that has the same identity tag as `newcomer`, or None.
+
+        A member that has failed or left still counts as alive until it has had time to refute that.
+        """
         name = self._identities.get(newcomer.tags.get(self._options.identity_tag, ""), "")
         twin = self._members.get(name)
         if twin is None or name == newcomer.name:
@@ -630,7 +666,7 @@ class Serf:
         return True
 
     def _prune(self, member: _MemberState, now: float) -> None:
-        """Remove a member. If it is still leaving, wait until it has had time to do so."""
+        """Remove a member from the member list. If it is still leaving, first give it time to finish its leave."""
         if member.status is MemberStatus.LEAVING:
             delay = _BROADCAST_TIMEOUT + self._options.leave_propagate_delay
             self._timers.call_at(now + delay, lambda later: self._erase_unless_alive(member, later))
@@ -681,9 +717,10 @@ class Serf:
     # --- Delegate of SWIM: push/pull ---
 
     def local_state(self, nodes: Sequence[Node]) -> bytes:
-        """Return the state of these nodes and of all members that left, some of which SWIM considers failed.
+        """Return Serf's part of a push/pull: the state of `nodes`, and of all members that left.
 
-        Leaving members are omitted. The receiver would treat their status times as those of joins, and ignore the leaves.
+        SWIM considers some of the members that left as failed. Members that are still leaving are omitted, because the receiver
+        would treat their status times as those of joins, and then ignore their leave intents.
         """
         names = {node.name for node in nodes}
         members = [
@@ -731,7 +768,7 @@ class Serf:
                 self._handle_user_event(UserEventMessage(slot.l_time, event.name, event.payload))
 
     def _witness_clocks(self, remote: SerfState) -> None:
-        """Advance the clocks. The state contains the next times to be used, not the last used ones."""
+        """Advance the Lamport clocks to those of another node. `remote` has the next times to use, not the last used ones."""
         for clock, time in (
             (self._clock, remote.l_time),
             (self._user_events.clock, remote.event_l_time),
@@ -741,7 +778,10 @@ class Serf:
                 clock.witness(time - 1)
 
     def _merge_left_member(self, name: str, time: int, now: float) -> None:
-        """Merge a member that left. The state only has its status time before the leave, so the leave counts as one later."""
+        """Merge a member that another node reports as left.
+
+        The report has only the member's status time before the leave, so the leave is given the Lamport time `time + 1`.
+        """
         member = self._members.get(name)
         if member is not None and member.status is MemberStatus.LEFT:
             member.status_ltime = max(member.status_ltime, time)
@@ -822,7 +862,7 @@ def _read_tag(meta: bytes, key: str) -> str:
 
 
 def _to_member(node: NodeRecord) -> Member:
-    """Return a node of a push/pull or an alive message as a merge check sees it."""
+    """Convert a node from a push/pull or an alive message to the `Member` that `merge_check` gets."""
     status = MemberStatus.LEFT if node.state == NodeState.LEFT else MemberStatus.NONE
     return _create_member(node.name, (format_ip(node.addr), node.port), decode_tags(node.meta), status, node.vsn)
 

@@ -59,9 +59,10 @@ class EventsAt(WireStruct, frozen=True):
 
 
 class SerfState(WireStruct, frozen=True):
-    """User state of a push/pull.
+    """Serf's part of a push/pull.
 
-    `events` is the ring of recent events, most of which are nil. The times are the next ones to be used.
+    `events` is the ring buffer of recent user events, in which most slots are nil. The Lamport times are the next ones that the
+    sender will use.
     """
 
     l_time: LTime = 0
@@ -71,7 +72,10 @@ class SerfState(WireStruct, frozen=True):
     events: list[EventsAt | None] = msgspec.field(default_factory=list)
     query_l_time: LTime = 0
     pruned_members: dict[str, LTime] = msgspec.field(default_factory=dict)
-    """Members that were pruned lately, with the time of that intent. This is our addition, which Serf ignores."""
+    """Members that were recently removed by a leave intent with `prune`, each with that intent's Lamport time.
+
+    This field is our addition, which Serf ignores.
+    """
 
 
 class UserEventMessage(WireStruct, frozen=True):
@@ -124,7 +128,7 @@ class KeyResponse(WireStruct, frozen=True):
 
 
 class ConflictResponse(WireStruct, frozen=True):
-    """Member as the responding node knows it."""
+    """Response to a query about a name conflict: the member that has this name, as the responding node knows it."""
 
     name: str = ""
     addr: bytes = b""

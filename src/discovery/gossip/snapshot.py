@@ -16,7 +16,10 @@ _MIN_COMPACTION_BYTES: Final = 128 << 10
 
 
 class Snapshot:
-    """State after all lines so far. `clocks` contains the last observed times."""
+    """Members and clocks that result from the snapshot file's lines so far.
+
+    `clocks` has the last observed Lamport times.
+    """
 
     def __init__(self, *, keep_on_leave: bool = False) -> None:
         self.nodes: dict[str, Address] = {}

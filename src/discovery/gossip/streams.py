@@ -34,9 +34,9 @@ _INLINE_BYTES: Final = 4096
 """Compressed size up to which a message is decompressed at once. That takes about a millisecond."""
 _NODES_PER_STEP: Final = 512
 _MAX_ITEMS: Final = 64
-"""Limit for the entries of each map or list on a stream, except in the user state."""
+"""Maximum number of entries in each map or list on a stream, except in the user state."""
 _MAX_CONTAINERS: Final = 8
-"""Limit for the maps and lists in one struct. Those of memberlist have none."""
+"""Maximum number of maps and lists inside one struct. memberlist's own structs contain none."""
 
 
 class StreamLimits(msgspec.Struct, frozen=True):
@@ -56,17 +56,17 @@ class StreamLimits(msgspec.Struct, frozen=True):
 
     @property
     def compressed_bytes(self) -> int:
-        """Limit before decompression. Clusters need about 100 bytes for each node."""
+        """Maximum size of a received message before decompression. Clusters need about 100 bytes for each node."""
         return min((128 << 10) + 128 * self.nodes, MAX_COMPRESSED_BYTES)
 
     @property
     def user_state_bytes(self) -> int:
-        """Limit for the state of the layer above: names and times of the members, and recent user events."""
+        """Maximum size of Serf's part of a push/pull: names and times of the members, and recent user events."""
         return min((512 << 10) + 128 * self.nodes, MAX_USER_STATE_BYTES)
 
     @property
     def stream_bytes(self) -> int:
-        """Limit for the whole message after decompression. A node has up to 512 bytes of metadata."""
+        """Maximum size of the whole message after decompression. A node has up to 512 bytes of metadata."""
         return min(self.user_state_bytes + 1024 * self.nodes, MAX_STREAM_BYTES)
 
 
@@ -114,7 +114,10 @@ class StreamParser:
         self._received_bytes = 0
         self._message: StreamMessage | None = None
         self._error: str | None = None
-        """Text of the error. The exception itself would keep the received data in memory, through its traceback."""
+        """Text of the parse error, if any.
+
+        The exception is not stored, because its traceback would keep the received data in memory.
+        """
         self.has_work = False
         self._steps = self._parse()
         next(self._steps)

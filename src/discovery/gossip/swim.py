@@ -1,29 +1,44 @@
 """SWIM with Lifeguard: failure detection by probes, and dissemination by gossip.
 
-The caller passes in packets (`receive_packet`), streams (`accept_stream`) and the time (`tick`, at the latest at `deadline`).
-It collects packets to send (`take_packets`) and streams to open (`take_streams`). The Serf layer implements `Delegate`.
+The problem: each of thousands of nodes must learn which other nodes are alive. If every node sent heartbeats to all others, the
+traffic would grow with the square of the cluster size. If one missed reply counted as a failure, each lost packet or slow process
+would remove a healthy node.
 
-The protocol has four parts (Das, Gupta, Motivala: "SWIM"; Dadgar et al.: "Lifeguard"):
+The rule: each node *probes* one other node at a time, by sending a ping and waiting for an *ack*. A node that fails a probe is at
+first only *suspect*. It is declared dead unless it *refutes* the suspicion in time, by announcing that it is alive with a higher
+*incarnation*: a counter that only the node itself increases (see `members`). Changes spread by *gossip*: each node passes each
+new message on to random nodes, a limited number of times.
 
- * Probes. Nodes are pinged one after another. If no ack arrives within `probe_timeout`, other nodes are asked to ping the
-   node (indirect ping), and it is pinged over TCP. If no ack arrives within the probe interval, which is extended by poor local
-   health, the node becomes suspect. Failures often come in groups, so healthy nodes probe faster while a suspicion is recent.
-   (This is our addition to SWIM.)
- * Suspicion. A suspect that does not refute in time is declared dead. Each confirmation by another node reduces this time.
- * Gossip. Messages about nodes use the free space of other packets, and have their own packets each `gossip_interval`. Each
-   message that changes the member table is passed on a limited number of times.
- * Push/pull. When a node joins, both sides exchange their full state over TCP. Periodic push/pulls only contain recent changes
-   and a sample of the other nodes, so that their cost does not grow with the cluster (memberlist sends the full state). "Dead"
-   in a push/pull only counts as "suspect", so that one node with old state cannot declare live nodes dead.
+1. A pings B, and gets no ack within `probe_timeout`.
+2. A asks a few other nodes to ping B (*indirect pings*), and pings B over TCP. These *relays* forward B's ack, or send a *nack*
+   to show that they got none.
+3. No ack arrives within the probe interval, so A gossips that B is suspect at incarnation 5.
+4. If B was only slow, it receives this message and gossips that it is alive at incarnation 6, which ends the suspicion.
+5. Otherwise B is declared dead when the suspicion times out. Each further node that suspects B shortens this timeout.
 
-Every host that reaches the port of an unencrypted pool can send wrong messages about a live node. The receiver of a dead message
-therefore also sends it to the node itself, which refutes it within a round trip. Only if it does not, a node at another address
-may take over its name.
+A itself may be the slow node. So each node has a score for its *local health*, which gets worse when it misses nacks or has to
+refute a suspicion. Poor local health extends its probe interval. If a tick is late, this process was stalled and received
+nothing, so missing acks prove nothing. All deadlines are then postponed by the delay, and local health gets worse by one.
 
-A node that appears at a new address with its old identity is pinged at both. If only the new one responds, it has moved.
+Gossip uses the free space of other packets, and has its own packets each `gossip_interval`. Messages that gossip has missed are
+repaired by a *push/pull*, in which two nodes exchange their state over TCP. A join exchanges the full state. "Dead" in a
+push/pull only counts as "suspect", so that one node with old state cannot declare live nodes dead.
 
-If a tick is late, this process was stalled and received nothing, so missing acks prove nothing. All deadlines are then
-postponed by the delay, and local health gets worse by one.
+Further rules:
+
+- Failures often come in groups, so healthy nodes probe faster while a suspicion is recent. This is our addition to SWIM.
+- Periodic push/pulls contain only recent changes and a sample of the other nodes, so that their cost does not grow with the
+  cluster. memberlist sends the full state.
+- Every host that reaches the port of an unencrypted pool can send wrong messages about a live node. The receiver of a dead
+  message therefore also sends it to the node itself, which refutes it within a round trip. Only if the node does not, a node at
+  another address may take over its name.
+- A node that appears at a new address with its old identity is pinged at both addresses. If only the new address responds, the
+  node has moved.
+
+The caller passes in packets (`receive_packet`), streams (`accept_stream`) and the time (`tick`, at the latest at `deadline`). It
+collects packets to send (`take_packets`) and streams to open (`take_streams`). The Serf layer implements `Delegate`.
+
+Sources: Das, Gupta, Motivala: "SWIM"; Dadgar et al.: "Lifeguard".
 """
 
 import math
@@ -86,7 +101,7 @@ _CRC_MIN_VERSION: Final = 5
 """Minimum versions of memberlist's protocol for TCP pings, nacks and checksums."""
 
 _NACK_DELAY_FRACTION: Final = 0.8
-"""Fraction of the probe timeout after which a relay sends a nack.
+"""Fraction of the probe timeout after which a node that pings for another node reports that it got no ack (a nack).
 
 After the whole timeout, the nack would be too late for the requester (Lifeguard, section IV.A).
 """
@@ -94,17 +109,17 @@ _MIN_PROBE_ROUND_TRIPS: Final = 4
 """Minimum duration of a probe, in round trips to its node. After a lost packet, the indirect pings and TCP each take two."""
 _FAST_PROBE_FACTOR: Final = 10
 _FAST_PROBE_INTERVALS: Final = 3
-"""Acceleration of probes after a node became suspect, and the number of probe intervals for which it lasts."""
+"""Factor by which probes speed up after a node became suspect, and for how many probe intervals they do so."""
 _MAX_CONCURRENT_PROBES: Final = 8
 _MIN_PUSH_PULL_NODES: Final = 10
-"""Minimum number of nodes in a periodic push/pull, if there are as many."""
+"""Minimum number of nodes in a periodic push/pull. In a smaller cluster, it contains all nodes."""
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _MAX_RELAYED_PINGS: Final = 1024
 _ADDRESS_PINGS: Final = 3
 """Number of pings to each address of a node that may have moved."""
 _MAX_META_BYTES: Final = 512
-"""With name and metadata at their limits, an alive message still fits into a packet."""
+"""Maximum size of a node's metadata. With the longest name and metadata, an alive message still fits into a packet."""
 _WARNING_INTERVAL_SECONDS: Final = 10.0
 _MAX_WARNINGS: Final = 100
 _MAX_PROBE_DURATIONS: Final = 256
@@ -113,7 +128,10 @@ _MAX_AGE_SECONDS: Final = 60.0
 
 
 class RejectedPeers:
-    """Latest rejection of the most recent peers, by IP address. It shows an operator why a member is missing."""
+    """Reason why each of the most recently rejected peers was rejected, by IP address.
+
+    It shows an operator why a member is missing.
+    """
 
     def __init__(self) -> None:
         self._rejections: BoundedMap[str, tuple[float, str]] = BoundedMap(_MAX_PEERS)
@@ -151,7 +169,10 @@ class Delegate(Protocol):
         """Return why these nodes may not be in a cluster with this node, or None if they may."""
 
     def check_newcomer(self, node: NodeRecord, now: float) -> str | None:
-        """Like `check_merge`, for one node that is not alive here yet. It must not have the identity of another member."""
+        """Return why a node that is new or has returned may not join this cluster, or None if it may.
+
+        In addition to the rules of `check_merge`, the node must not have the identity of another member.
+        """
 
     def check_cluster(self, nodes: Sequence[NodeRecord]) -> str | None:
         """Return why the sender of a push/pull with these nodes is in a different cluster, or None if it may be in this one."""
@@ -160,10 +181,10 @@ class Delegate(Protocol):
         """Return whether the node with this metadata is in a different cluster."""
 
     def is_rebuilt(self, old_meta: bytes, meta: bytes) -> bool:
-        """Return whether both are the metadata of servers, and of different clusters."""
+        """Return whether the old and the new metadata of a node both belong to servers, but of different clusters."""
 
     def has_same_identity(self, meta: bytes, other: bytes) -> bool:
-        """Return whether both are known to be the metadata of one node."""
+        """Return whether `meta` and `other` are known to be the metadata of the same node."""
 
     def on_node_joined(self, node: Node, now: float) -> None: ...
     def on_node_left(self, node: Node, now: float) -> None: ...
@@ -185,10 +206,11 @@ class _MoveNotConfirmed(StreamError):
 
 
 class OutboundStream:
-    """Stream to open to another node.
+    """TCP exchange that the caller must run with another node.
 
     The caller sends `request` and passes received data to `receive` until `is_finished`. All this may take up to `timeout`
-    seconds. `is_push_pull` distinguishes a push/pull from a ping. See `StreamParser` for the work that `parser` may have.
+    seconds. `is_push_pull` distinguishes a push/pull from a ping. If `parser.has_work` is set, the caller must run that work (see
+    `StreamParser`).
     """
 
     def __init__(
@@ -296,7 +318,11 @@ class _Probe(msgspec.Struct):
 
 
 class Swim:
-    """SWIM protocol of one node. All times are in seconds of the caller's clock. `vsn` contains our six version numbers."""
+    """SWIM protocol of one node.
+
+    All times are in seconds of the caller's clock. `vsn` contains the minimum, maximum and current versions of memberlist's
+    protocol, and then those of Serf's.
+    """
 
     def __init__(
         self,
@@ -318,7 +344,7 @@ class Swim:
         self.awareness = Awareness(timing.awareness_max_multiplier)
         self.counters: Counter[str] = Counter()
         self.probes_without_udp = 0
-        """Probes since the last ack over UDP that were acknowledged only over TCP."""
+        """Number of probes that were acknowledged only over TCP since the last ack over UDP."""
         self.rejected_peers = RejectedPeers()
         self.is_leaving = False
         self._timing = timing
@@ -329,7 +355,7 @@ class Swim:
         self._rng = rng
         self._queue = self.create_queue()
         self._gossip_phase: float | None = None
-        """Time of a round of gossip, while the rounds pause because there is nothing to send. Otherwise None."""
+        """Time of the gossip round that found nothing to send and paused the rounds, or None if they are not paused."""
         self._packets: list[Packet] = []
         self._streams: list[OutboundStream] = []
         self._warnings: list[GossipWarning] = []
@@ -341,9 +367,9 @@ class Swim:
         self._fast_probing_until = now
         self._relayed_pings: dict[int, Callable[[float], None]] = {}
         self._moving: set[str] = set()
-        """Nodes that are being pinged at two addresses."""
+        """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
-        """Whether each of these pings has an ack, by sequence number."""
+        """Whether each ping that checks a node's change of address has been acknowledged, by sequence number."""
 
     def start(self, now: float) -> None:
         """Start probes, gossip and push/pulls. Random delays spread the load of nodes that start together."""
@@ -361,7 +387,7 @@ class Swim:
         return self._timers.next_deadline()
 
     def tick(self, now: float) -> None:
-        """Run all due timers. Call this also if it is late, but pass in the waiting packets first."""
+        """Run all due timers. Call this even if the deadline has long passed, but pass in the waiting packets first."""
         delay = now - self._timers.next_deadline()
         if delay > self._timing.probe_timeout / 2:
             self._compensate_for_stall(delay)
@@ -435,7 +461,10 @@ class Swim:
         return self._open_push_pull(destination, self._encode_full_state(), partial(self._merge_response, True, skip_events))
 
     def reconnect(self, destination: Address, name: str = "") -> None:
-        """Open a push/pull stream to a failed node. With a `name`, do so only if the node at this address has it."""
+        """Open a push/pull stream to a failed node.
+
+        With a `name`, first check by a ping that the node at this address still has that name.
+        """
         if not name:
             self._streams.append(self.join(destination))
             return
@@ -463,7 +492,10 @@ class Swim:
         )
 
     def send_user_message(self, data: bytes, destination: Address, name: str = "") -> None:
-        """Send one message of the layer above directly to one node. Its `name`, if known, tells whether it supports checksums."""
+        """Send one message of the layer above directly to one node.
+
+        The packet gets a checksum if `name` is a known node that supports checksums.
+        """
         node = self.members.get(name)
         crc = node is not None and node.protocol_max >= _CRC_MIN_VERSION
         self._packets.append(Packet(self._codec.encode([bytes((Kind.USER,)) + data], crc=crc), destination))
@@ -707,9 +739,10 @@ class Swim:
         self._send(Ping(seq_no, request.node, *self._source_fields()), target, now)
 
     def _rebroadcast_dead(self, name: str, address: Address, now: float) -> None:
-        """Gossip again that a node is dead or has left, if its address matches.
+        """Gossip again that a node is dead or has left, because another node has just asked this one to ping it.
 
-        The requester missed it and gets it with our response.
+        The requester has evidently missed that message, and gets it with our response. Nothing happens unless the node has this
+        `address`.
         """
         node = self.members.get(name)
         if node is not None and node.is_dead_or_left and node.address == address and name not in self._queue:
@@ -767,7 +800,7 @@ class Swim:
         if self._delegate.is_foreign(alive.meta):
             reason = f"Member '{alive.node}' belongs to a different cluster"
             if node is not None and node.address == address:
-                # It still responds to pings, so that it would never fail.
+                # The node still responds to pings, so probes would never declare it dead.
                 self._receive_dead(Dead(node.incarnation, node.name, self.local_node.name), now)
         if reason is None:
             reason = self._delegate.check_newcomer(record, now) if is_newcomer else self._delegate.check_merge([record])
@@ -785,7 +818,10 @@ class Swim:
             self._delegate.on_name_conflict(node, address)
 
     def _verify_move(self, node: Node, alive: Alive, address: Address, now: float) -> None:
-        """Accept the new address of a node if it responds only there. The message may be old, forged, or from a copy."""
+        """Ping a node at its old and its new address, and accept the new address if only that one responds.
+
+        The alive message alone proves nothing: it may be old, forged, or from a second agent with the same identity.
+        """
         if node.name in self._moving:
             return
         self._moving.add(node.name)
@@ -907,9 +943,10 @@ class Swim:
             self._delegate.on_node_left(node, now)
 
     def _refute(self, incarnation: int, now: float) -> bool:
-        """Refute a message about this node with a higher incarnation. Return whether the message is outdated.
+        """Refute a wrong message about this node, by announcing an incarnation above that of the message.
 
-        Being suspected is a sign of poor local health.
+        Return whether the message was already outdated. If it was not, local health gets worse, because being suspected is a sign
+        that this node is slow.
         """
         if is_newer(self.local_node.incarnation, incarnation):
             self._refute_outdated(incarnation, now)

@@ -15,7 +15,7 @@ class Timer(msgspec.Struct, order=True):
 
     when: float
     _order: int
-    """Unique, so that a comparison never reaches `action`."""
+    """Unique number, so that comparing two timers never reaches `action`."""
     action: Action | None
 
     def cancel(self) -> None:

@@ -57,7 +57,7 @@ def encode_payload(coordinate: Coordinate) -> bytes:
 
 
 def decode_payload(payload: bytes) -> Coordinate:
-    """Decode the payload of an ack. Raises `MalformedMessage`, also for invalid coordinates."""
+    """Decode the coordinate in an ack. Raises `MalformedMessage` if the payload or the coordinate is invalid."""
     if payload[0] != _VERSION:
         raise MalformedMessage(f"unknown version {payload[0]} of coordinates")
     coordinate = unpack(payload[1:], Coordinate)

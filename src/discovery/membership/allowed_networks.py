@@ -38,6 +38,9 @@ class AllowedNetworks:
         return False
 
     def check_member(self, members: Sequence[Member], own_name: str) -> None:
-        """Raise `RefusedMerge` for a single member outside the networks. An accepted member may have reported it."""
+        """Raise `RefusedMerge` if `members` is a single member whose address is outside the allowed networks.
+
+        Checking the source of packets is not enough, because an accepted member may gossip about such a member.
+        """
         if len(members) == 1 and members[0].name != own_name and not self.contains(members[0].address):
             raise RefusedMerge(f"{members[0].address} is not in the allowed CIDRs")

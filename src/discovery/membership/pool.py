@@ -90,7 +90,7 @@ __all__ = [
 ]
 
 _RECEIVE_SECONDS: Final = 0.01
-"""Time for packets in one iteration of the event loop. A flood of them must not delay other tasks."""
+"""Maximum time for processing packets in one event loop iteration, so that a flood does not delay other tasks."""
 _MAX_STREAMS: Final = 128
 _MAX_STREAMS_PER_HOST: Final = 32
 _FLUSH_INTERVAL_SECONDS: Final = 0.5
@@ -156,14 +156,14 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     advertise_address: str = ""
     """Address at which other members reach this one. The default is `bind_address`."""
     port: int
-    """0 selects a free port."""
+    """Port for UDP and TCP. 0 selects a free port."""
     timing: Timing = LAN
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     keyring: Sequence[bytes] | None = None
     """Keys of 16, 24 or 32 bytes, primary first."""
     verify_incoming: bool = True
     verify_outgoing: bool = True
-    """Both are only turned off while encryption is being introduced."""
+    """Whether received and sent gossip must be encrypted. Both are turned off only while encryption is being introduced."""
     compress: bool = False
     """Compress sent messages. Received messages may always be compressed."""
     snapshot_path: Path | None = None
@@ -174,11 +174,18 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     It is called with all members of a cluster before a join, and with each new member.
     """
     identity_tag: str = ""
-    """Tag that identifies a member, like its name. `merge_check` gets a new member after the live one with the same value."""
+    """Name of the tag that identifies a member in addition to its name.
+
+    If a new member has the same value as a live member, `merge_check` gets the live member and then the new one.
+    """
     has_join_addresses: bool = False
-    """Whether the caller finds the cluster by itself. The pool then never joins the new owner of a member's address."""
+    """Whether the caller has its own addresses for joining the cluster.
+
+    If so, the pool checks the name of a missing member before it reconnects, so that it never joins a different node that now has
+    the member's address.
+    """
     allowed_cidrs: Sequence[str] = ()
-    """Networks in which members are accepted. Empty: all."""
+    """Networks in which members are accepted. If it is empty, all addresses are accepted."""
     reconnect_timeout: float = 72 * 3600.0
     tombstone_timeout: float = 24 * 3600.0
     leave_propagate_delay: float = 3.0
@@ -227,7 +234,10 @@ class GossipPool:
     # --- Start and stop ---
 
     async def start(self, *, rejoin: bool = True) -> None:
-        """Bind the sockets, and call `rejoin` if it is set. Raises `OSError`, `TagsTooLarge`, `KeyRefused`."""
+        """Bind the sockets.
+
+        With `rejoin`, also begin to contact the members of an earlier run. Raises `OSError`, `TagsTooLarge` and `KeyRefused`.
+        """
         options = self._options
         udp, tcp = bind_sockets(options.bind_address, options.port)
         self._udp_socket = UdpSocket(udp, self._metrics, self._allowed)
@@ -352,7 +362,7 @@ class GossipPool:
         return ""
 
     async def _try_resolve(self, address: str) -> tuple[list[Address], str]:
-        """Return the nodes at an address, and the error if there are none."""
+        """Resolve an address to the IP addresses and ports of its nodes. Return them, and the error text if there are none."""
         try:
             return await self._resolve(address), ""
         except OSError as error:
@@ -391,9 +401,10 @@ class GossipPool:
                 return
 
     async def _reconnect_missing(self, former: list[tuple[str, Address]]) -> None:
-        """Contact some of the missing members by name, and repeat that while this member is alone.
+        """Contact some missing members of an earlier run by name, and repeat that while this member is alone.
 
-        `_rejoin` may be waiting for an unused address, or have reached a member that has also restarted and knows no others.
+        `_rejoin` alone is not enough: it may be waiting for an unused address, or have reached a member that has also restarted
+        and knows no others.
         """
         await asyncio.sleep(_JOIN_DELAY_SECONDS)
         core = self._require_core()
@@ -460,7 +471,10 @@ class GossipPool:
         self._process_output()
 
     def set_cluster(self, cluster: str, other_tags: Mapping[str, str] | None = None) -> None:
-        """Name the cluster whose data this member stores. Members of other clusters are then refused. Also before `start`."""
+        """Announce the cluster whose data this member stores, so that members of other clusters are refused.
+
+        This may be called before `start`.
+        """
         tags = {CLUSTER_TAG: cluster, **(other_tags or {})}
         if self._core is None:
             self._options = msgspec.structs.replace(self._options, tags=self._options.tags | tags)
@@ -468,7 +482,10 @@ class GossipPool:
             self.update_tags(local.tags | tags)
 
     def set_tag(self, name: str, value: str) -> None:
-        """Set one tag of this member, or remove it if `value` is empty. Also before `start`. Raises `TagsTooLarge`."""
+        """Set one tag of this member, or remove it if `value` is empty.
+
+        This may be called before `start`. Raises `TagsTooLarge`.
+        """
         old = self._options.tags if self._core is None else self.local_member().tags
         tags = {**old, name: value} if value else {other: text for other, text in old.items() if other != name}
         if self._core is None:
@@ -604,7 +621,10 @@ class GossipPool:
         pool_metrics.update()
 
     async def _run_stream(self, stream: OutboundStream, reopen: Callable[[Address], OutboundStream] | None) -> OutboundStream:
-        """Run a stream, and once more if the cluster needs time to confirm a new address of this node. Return the last one."""
+        """Run an outbound stream, and return the stream of the last attempt.
+
+        If the cluster first has to confirm that this node has a new address, wait for that and try once more.
+        """
         await run_stream(stream, self._options.bind_address, self._stream_worker, self._metrics, self._allowed)
         if stream.error is not None:
             host, port = stream.destination
@@ -641,7 +661,7 @@ class _WarningLog:
 
 
 def _format_lookup_error(address: str, error: OSError) -> str:
-    """Return the error text that Go has for a failed lookup."""
+    """Return the error text for a failed lookup of a host name, in Go's wording."""
     host = address.partition(":")[0]
     unknown = isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME
     return f"lookup {host}: {'no such host' if unknown else (error.strerror or str(error)).lower()}"

@@ -31,9 +31,9 @@ _RECEIVE_BUFFER_BYTES: Final = 2 << 20
 _MIN_RECEIVE_BUFFER_BYTES: Final = 64 << 10
 _BACKLOG: Final = 128
 _MAX_BUFFERED_BYTES: Final = 64 << 20
-"""Limit for the received data of all accepted streams together."""
+"""Maximum total size of the received data of all accepted streams."""
 _BIND_ATTEMPTS: Final = 20
-"""Address that binds to all IPv4 and IPv6 addresses."""
+"""Maximum number of attempts to find a port that is free for both UDP and TCP."""
 _IPV4_MAPPED_PREFIX: Final = "::ffff:"
 """Prefix of an IPv4 address on an IPv6 socket."""
 
@@ -305,9 +305,10 @@ async def run_stream(
 
 
 def _select_source(bind_address: str, host: str) -> Address | None:
-    """Return the source of a stream to `host`, or None to let the kernel choose.
+    """Return the source address for a stream to `host`, or None to let the kernel choose.
 
-    It is that of the packets. The kernel might choose another address of the machine, which is not in the peer's allowed CIDRs.
+    Streams use the same source address as the UDP packets. The kernel might choose another address of the machine, which is not
+    in the peer's allowed CIDRs.
     """
     try:
         own, peer = ipaddress.ip_address(bind_address), ipaddress.ip_address(host)

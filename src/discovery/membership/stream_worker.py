@@ -14,7 +14,7 @@ from discovery.tasks import BackgroundTasks, runtime
 _MAX_WAITING: Final = 16
 _MAX_STEP_SECONDS: Final = 0.002
 _PAUSE_FACTOR: Final = 2.0
-"""Length of a pause, in multiples of the time before it."""
+"""Length of the thread's pause after a step of work, as a multiple of that step's duration."""
 
 
 class StreamWorker:

@@ -83,7 +83,7 @@ from .restart import build_log
 __all__ = ["Options", "Raft", "Ready", "Role"]
 
 MAX_TERM_STEP: Final = 1 << 20
-"""Number by which one message may raise the term. The next messages of the peer raise it further.
+"""Maximum amount by which one message may raise this server's term. Later messages of the peer raise it further.
 
 Without this limit, one false message could use up all terms, and there could never be an election again.
 """
@@ -124,7 +124,7 @@ class Raft:
         self.snapshot = snapshot
         """Newest durable snapshot."""
         self.disk: DiskReport | None = None
-        """Report for the leader, which the caller keeps up to date."""
+        """State of this server's disk, which it reports to the leader in heartbeat replies. The caller keeps it up to date."""
         self._timings = options.timings()
         self._now = now
         self._log = build_log(snapshot, entries, options.recent_bytes)
@@ -139,7 +139,10 @@ class Raft:
         self._snapshots_to_send: list[InstallSnapshot] = []
         self._rng = rng
         self._rebuild_id = 0
-        """ID of the rebuild of this server, or 0. It remains until the end of the rebuild is durable."""
+        """Random ID of this server's rebuild, or 0 if it is not being rebuilt after the loss of its log.
+
+        The ID remains until the end of the rebuild is durable.
+        """
         self.rebuilding_voters: set[ServerId] = set()
         """Servers that have refused their vote because they are being rebuilt, since the last contact with a leader."""
         # A snapshot without a term is left when only the log was lost. One at index 0 is only a list of members.
@@ -210,7 +213,10 @@ class Raft:
 
     @property
     def proven_term(self) -> int:
-        """Term after which this server has certainly never voted, for `confirm_follower_read`. 0 if it cannot know."""
+        """Term after which this server has certainly never voted, or 0 if it cannot know that.
+
+        A follower sends it with a read, and the leader passes it to `confirm_follower_read`.
+        """
         return 0 if self._rebuild_id else self.term
 
     @property
@@ -323,7 +329,10 @@ class Raft:
         leader.transfer(target, now)
 
     def set_electable(self, electable: bool) -> None:
-        """Set whether this server may lead. If it leads or campaigns, it stops that at once. It votes in any case."""
+        """Set whether this server may become the leader.
+
+        If it may not, it stops leading or campaigning at once. It still votes for other servers.
+        """
         self._electable = electable
         if not electable and self.role is not Role.FOLLOWER:
             self._become_follower(self.term)
@@ -334,7 +343,10 @@ class Raft:
             self._leader.report_unreachable(peer)
 
     def report_committed(self, index: int, term: int) -> None:
-        """Report that a leader has committed this entry. A follower that has it need not wait for the next append."""
+        """Report that a leader has committed the entry with this index and term.
+
+        A follower that has the entry can then commit it without waiting for the next append.
+        """
         if self.role is Role.FOLLOWER and self._installing is None and self._log.term_at(index) == term:
             self._log.commit_to(index)
 
@@ -351,7 +363,10 @@ class Raft:
             self._timer.on_leader_dead(now, rank)
 
     def report_new_cluster(self, now: float) -> None:
-        """Report that all founders have just agreed on `bootstrap`, so that the first election need not wait for a timeout."""
+        """Report that the first servers of a new cluster have just agreed on its configuration (`bootstrap`).
+
+        The first election then need not wait for the usual timeout.
+        """
         self._now = now
         self._timer.on_new_cluster(now)
 
@@ -363,9 +378,9 @@ class Raft:
     def compact(self, meta: SnapshotMeta, trailing: int, max_trailing: int = 0) -> int:
         """Remove the entries covered by the durable snapshot `meta`, except for the last `trailing` ones.
 
-        A leader keeps up to `max_trailing` entries if that spares a follower a snapshot. Call again later to remove them.
-        Return the index up to which the stored log may be deleted.
-        Raises `InvariantViolated` if the snapshot is beyond the applied index.
+        A leader keeps up to `max_trailing` entries if a follower would otherwise need a snapshot. Call this again later to remove
+        them. Return the index up to which the stored log may be deleted. Raises `InvariantViolated` if the snapshot is beyond the
+        applied index.
         """
         if meta.index > self._log.applied:
             raise InvariantViolated(f"snapshot at {meta.index} is beyond the applied index {self._log.applied}")
@@ -411,7 +426,10 @@ class Raft:
         self._log.applied_to(index)
 
     def finish_log_read(self, read: LogRead, entries: Sequence[Entry]) -> None:
-        """Pass the result of one of `Ready.log_reads`: at least the first entry, or none if it is no longer stored."""
+        """Pass in the entries that the caller has read from disk for one of `Ready.log_reads`.
+
+        `entries` must contain at least the first requested entry, or be empty if that entry is no longer stored.
+        """
         self._log.finish_read(read, entries)
 
     def persisted(self, write_id: int) -> None:
@@ -774,7 +792,10 @@ class Raft:
         self._reply_to_heartbeat(message.sender, message.sequence)
 
     def _commit_or_rebuild(self, message: Heartbeat) -> None:
-        """Advance the commit index. The leader names only entries that this server has acknowledged, so any other was lost."""
+        """Advance the commit index as a heartbeat says, or start a rebuild if this log lacks the committed entry.
+
+        A heartbeat names only an entry that this server has acknowledged, so a missing entry shows that data was lost.
+        """
         own_term = self._log.term_at(message.commit)
         if own_term == message.commit_term:
             self._log.commit_to(message.commit)

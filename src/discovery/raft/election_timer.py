@@ -9,12 +9,12 @@ from typing import Final
 from .options import Timings
 
 _CAMPAIGN_SPACING: Final = 0.2
-"""Share of the election timeout between the campaigns of two servers after the leader's death.
+"""Fraction of the election timeout between the campaigns of two servers after the leader's process has died.
 
 A request for votes must reach the next server in this time, which is more than half of the longest supported round trip.
 """
 _FIRST_ELECTION_SECONDS: Final = 1.0
-"""Shortest wait before the first election, in which the other founders write the first configuration too."""
+"""Minimum wait before a new cluster's first election, so that the other servers can store the first configuration."""
 
 
 class ElectionTimer:
@@ -40,7 +40,7 @@ class ElectionTimer:
     def wait_for_leader(self, now: float, *, immediate: bool) -> None:
         """Choose a new random timeout and start waiting for a leader.
 
-        With `immediate`, only wait until the support for the last leader ends.
+        With `immediate`, wait only until the contact with the last leader is no longer recent (see `has_recent_leader`).
         """
         self._random_timeout = self._rng.uniform(1, 2) * self._timings.heartbeat_timeout
         self._grace_used = False
@@ -59,15 +59,16 @@ class ElectionTimer:
     def on_leader_dead(self, now: float, rank: int) -> None:
         """Shorten the wait because the leader's process was reported dead.
 
-        Servers campaign one after another in the order of `rank`, so that votes are not split. The first one waits until the
-        others, which may have had contact a little later, no longer support the old leader either.
+        Servers campaign one after another in the order of `rank`, so that votes are not split. Servers refuse their votes for a
+        while after their last contact with the leader, and that contact may have been a little later for the others. So even the
+        first server waits until this time is over for all.
         """
         self._support_timeout = self._timings.dead_leader_grace
         first = max(now, self.last_contact + self._support_timeout)
         self.deadline = min(self.deadline, first + (rank + 0.25) * _CAMPAIGN_SPACING * self._timings.election_timeout)
 
     def on_new_cluster(self, now: float) -> None:
-        """Shorten the wait for the first election: a new cluster has no leader whose silence must be tolerated."""
+        """Shorten the wait for a new cluster's first election, because there is no earlier leader that could be just slow."""
         self.deadline = min(self.deadline, now + self._rng.uniform(1, 2) * _FIRST_ELECTION_SECONDS)
 
     def restart(self, now: float) -> None:
@@ -82,8 +83,8 @@ class ElectionTimer:
     def has_expired(self, now: float) -> bool:
         """Return whether to start an election now.
 
-        If this server itself was suspended, wait one more heartbeat interval, once: messages of the leader may not have been
-        read yet.
+        If this server itself was suspended, messages of the leader may have arrived that it has not read yet. The timeout is then
+        extended by one heartbeat interval, but only once.
         """
         if now < self.deadline:
             return False

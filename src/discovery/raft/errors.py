@@ -22,7 +22,10 @@ class ProposalRefused(RaftError):
 
 
 class ConfigurationRefused(RaftError):
-    """Membership change that is not possible now (another one is pending) or never (it would remove the last voter)."""
+    """Refusal of a membership change that is invalid or based on an outdated configuration.
+
+    An example is the removal of the last voter.
+    """
 
 
 class TransferRefused(RaftError):

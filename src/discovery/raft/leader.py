@@ -1,8 +1,28 @@
 """State and rules of a server while it is the leader (paper, figure 2: volatile state on leaders, rules for leaders).
 
-A `Leader` exists for one term and is discarded afterwards. It replicates entries (5.3), counts replicas to commit them
-(5.4.2), confirms its leadership with heartbeat rounds (dissertation, 6.2 and 6.4), changes the membership (4.1) and
-transfers leadership (3.10). It also rebuilds followers that have lost their log (see `core`).
+The problem: the leader must decide when an entry is *committed*, which means that no later leader can replace it. Followers may
+be slow or unreachable, and another leader may already have been elected without this one knowing.
+
+A `Leader` exists for one term. For each follower, it tracks the *match index*, up to which the follower's log is durable and
+equal to the leader's (see `progress`). The rule: an index is committed when a majority of the voters has stored it, and its entry
+is of the leader's own term (5.3, 5.4.2). That also commits all earlier entries. So each leader starts by appending an empty
+*no-op entry*, and need not wait for a client's write.
+
+1. Of three servers, A is elected in term 4 with B's vote. A's log ends with the uncommitted entry 7 of term 2, and C has a
+   different entry 7 of term 3. A appends the no-op entry 8.
+2. B acknowledges entry 7. A majority now stores it, but A does not commit it, because it is of an earlier term.
+3. A's own write of entry 8 finishes, and B acknowledges entry 8. A commits 8, and with it 7.
+4. A sends the new commit index with its next append or heartbeat, and the followers apply the entries.
+
+It would be simpler to commit every entry that a majority stores. But if A failed after step 2, C could win the election with B's
+vote, because C's last entry has the higher term. C would then replace entry 7 (paper, figure 8).
+
+The leader also has these tasks:
+
+- It confirms its leadership with *heartbeat rounds*: one numbered heartbeat to every follower (dissertation, 6.4; see `rounds`).
+  It steps down if a majority stops replying (6.2), or if its own disk finishes no write.
+- It changes the membership (4.1) and transfers leadership (3.10).
+- It rebuilds followers that have lost their log (see `core`).
 """
 
 from __future__ import annotations
@@ -38,11 +58,18 @@ from .rounds import HeartbeatRounds
 Send = Callable[[Message], None]
 
 SNAPSHOT_GRACE_TIMEOUTS = 60
-"""Election timeouts for which the log waits for a silent follower that has been sent a snapshot. Loading it may stall it."""
+"""Number of election timeouts for which the leader keeps log entries for a silent follower that was sent a snapshot.
+
+The follower may be silent only because it is loading the snapshot.
+"""
 
 
 class _Rebuild(NamedTuple):
-    """Position of the leader when it learned of a follower's rebuild: the no-op entry for it, and the last heartbeat round."""
+    """Leader's record of a follower's rebuild, which restores a log that the follower has lost (see `core`).
+
+    `noop_index` is the index of the no-op entry that the leader appended for the rebuild. `last_round` is the leader's newest
+    heartbeat round at that time.
+    """
 
     noop_index: int
     last_round: int
@@ -63,7 +90,7 @@ class Leader:
     ) -> None:
         """Start the leader's term with a no-op entry.
 
-        Only its commit also commits the entries of earlier terms (paper, 5.4.2).
+        Entries of earlier terms are committed only together with an entry of this term (paper, 5.4.2).
         """
         self.must_step_down = False
         """Whether this server must give up leadership."""
@@ -81,7 +108,11 @@ class Leader:
         self._send = send
         self._noop_index = log.last_index + 1
         self.announced_commit = log.committed
-        """Commit index that followers receive. It waits for this server's disk, so that they seldom apply an entry first."""
+        """Commit index that the leader sends to its followers.
+
+        It normally includes only entries that the leader has written to its own disk, so that followers seldom apply an entry
+        before the leader does.
+        """
         self._uncommitted_bytes = 0
         self._uncommitted: deque[tuple[int, int]] = deque()
         """(index, size) of the uncommitted proposals."""
@@ -107,9 +138,10 @@ class Leader:
         return self._log.committed >= self._noop_index
 
     def has_valid_lease(self, now: float) -> bool:
-        """Return whether no other server can be leader yet, and all entries committed in earlier terms are applied.
+        """Return whether the leader may serve a read without asking its followers.
 
-        There is no lease for the rest of the term after `TimeoutNow` was sent: its receiver may be elected at once.
+        This requires that no other server can have been elected yet, and that all entries committed in earlier terms are applied.
+        There is no lease for the rest of the term after `TimeoutNow` was sent, because its receiver may be elected at once.
         """
         if self._timeout_now_sent or self._log.applied < self._noop_index:
             return False
@@ -164,7 +196,11 @@ class Leader:
         self._rounds.add_read(token)
 
     def confirm_follower_read(self, follower: ServerId) -> int | None:
-        """Return the index for a read of a follower in this term, if both servers together are a majority."""
+        """Return the index that `follower` must apply before a linearizable read.
+
+        Return None unless the leader and this follower together are a majority, and the leader has announced a commit in its
+        term.
+        """
         voters = self._log.membership.voters
         is_confirmed = len(voters & {self._server_id, follower}) >= majority(len(voters))
         # No server applies an entry before it is announced.
@@ -213,7 +249,7 @@ class Leader:
         self._announce_commit(now)
 
     def _is_disk_stuck(self, now: float, *, late: bool) -> bool:
-        """Return whether another voter should take over, because this server has not finished a write for long."""
+        """Return whether another voter should take over, because this server's disk finished no write in `write_timeout`."""
         if self._log.membership.voters == {self._server_id}:
             return False
         if late or self._log.persisted == self._log.last_index:
@@ -221,10 +257,10 @@ class Leader:
         return now - self._last_disk_progress >= self._timings.write_timeout
 
     def _has_lost_quorum(self, now: float, *, late: bool) -> bool:
-        """Return whether a majority was silent for the lease timeout.
+        """Return whether the leader has had no contact with a majority for the lease timeout.
 
-        If this server itself was suspended, assume contact one heartbeat interval ago, once: replies may not have been read
-        yet.
+        `late` means that this server itself was suspended, so replies may have arrived that it has not read yet. It then assumes
+        that it had contact one heartbeat interval ago. It does not assume that again until a majority has really replied.
         """
 
         def contact_time(voter: ServerId) -> float:
@@ -306,7 +342,8 @@ class Leader:
     def replicate(self, now: float) -> None:
         """Send every follower the entries that it may receive now.
 
-        A new commit index waits briefly for entries that can carry it.
+        A new commit index is sent with the next entries. If there are none within `commit_notice_delay`, it is sent in an empty
+        append.
         """
         notify_commit = now >= self._commit_notice_due
         last = self._log.last_index
@@ -349,7 +386,7 @@ class Leader:
         self._send(InstallSnapshot(self._server_id, peer, self._term, self.snapshot))
 
     def on_append_reply(self, message: AppendReply, now: float) -> None:
-        """Record how far a follower's log matches. Raises `MalformedMessage` for an index beyond the own log."""
+        """Record how far a follower's log matches. Raises `MalformedMessage` for an index beyond the leader's log."""
         progress = self.progress.get(message.sender)
         if progress is None:
             return
@@ -370,7 +407,10 @@ class Leader:
             progress.refused(message.index, self._find_next_probe(message))
 
     def _find_next_probe(self, refusal: AppendReply) -> int:
-        """Return the index after the last entry of this log that can match the follower's hint."""
+        """Return the index from which to send entries after a follower has refused an append.
+
+        It follows the last entry of the leader's log that can match the follower's log, according to the hint in the refusal.
+        """
         if not refusal.hint_term:
             return refusal.hint_index + 1
         return self._log.find_conflict_hint(refusal.hint_index, refusal.hint_term)[0] + 1
@@ -378,7 +418,8 @@ class Leader:
     def _on_append_success(self, peer: ServerId, progress: Progress, index: int, now: float) -> None:
         """Update the state of a follower after a successful append or snapshot.
 
-        Any success that reaches this log ends the SNAPSHOT state: the follower may have received a different snapshot.
+        The SNAPSHOT state ends as soon as the follower can continue from the leader's log. The follower may have got there
+        through a different snapshot than the one that was sent last.
         """
         awaited_noop = progress.is_rebuilding and not self._is_rebuilt(peer)
         advanced = progress.succeeded(index, now)
@@ -408,7 +449,10 @@ class Leader:
             progress.become_probe(match + 1, wait=True)
 
     def find_follower_positions(self, now: float) -> Iterator[int]:
-        """Yield the index after which each live follower needs the log, now or after its snapshot."""
+        """Yield, for each responsive follower, the index after which it still needs the leader's log entries.
+
+        For a follower that is receiving a snapshot, this is the snapshot's index.
+        """
         for peer, progress in self.progress.items():
             timeouts = SNAPSHOT_GRACE_TIMEOUTS if peer in self._snapshot_receivers else 1
             if now - progress.last_contact <= timeouts * self._timings.election_timeout:
@@ -418,7 +462,10 @@ class Leader:
     # --- Rebuilds ---
 
     def _begin_rebuild(self, peer: ServerId, rebuild_id: int, now: float) -> Progress:
-        """Forget the log of a follower, and append the entry whose commit by the others lets it vote again."""
+        """Start to rebuild a follower that has lost its log: reset its progress, and append a no-op entry.
+
+        The follower may vote again when the other voters have committed this entry and the follower has stored it.
+        """
         progress = self._track(peer, now)
         progress.rebuild_id, progress.is_rebuilding = rebuild_id, True
         rebuild = self._rebuilds[peer] = _Rebuild(self._log.last_index + 1, self._rounds.last)
@@ -429,7 +476,7 @@ class Leader:
         return peer in self.progress and self.progress[peer].is_rebuilding
 
     def _is_rebuilt(self, peer: ServerId) -> bool:
-        """Return whether a follower may end its rebuild, and has not reported that yet."""
+        """Return whether a follower's rebuild is complete, but the follower has not yet reported that it has ended it."""
         progress = self.progress[peer]
         return progress.is_rebuilding and min(progress.match, self._log.committed) >= self._rebuilds[peer].noop_index
 
@@ -483,7 +530,10 @@ class Leader:
         return progress
 
     def _on_configuration_committed(self, now: float) -> None:
-        """Send the commit to removed members and stop replicating to them. Step down if this server is no longer a voter."""
+        """Tell removed members that their removal is committed, and stop replicating to them.
+
+        Step down if this server is no longer a voter.
+        """
         self.announced_commit, self._commit_notice_due = self._log.committed, now
         self.replicate(now)
         members = self._log.membership.configuration.ids()

@@ -30,7 +30,10 @@ from .ready import LogRead
 ENTRY_OVERHEAD = 32
 """Bytes counted for each entry in addition to its data, so that empty entries count towards size limits."""
 _STATE_MACHINE = ""
-"""Name of the reader that applies entries. The other readers are followers, and have their server IDs."""
+"""Name of the log reader that applies entries.
+
+The other readers send entries to followers, and have their server IDs.
+"""
 
 
 def entry_size(entry: Entry) -> int:
@@ -63,12 +66,12 @@ class RaftLog:
         self._bytes = sum(map(entry_size, self._entries))
         self._recent_bytes = recent_bytes
         self._older_terms = [(entry.index, entry.term) for entry in entries[:older]]
-        """(index, term) of at least those entries before `_first_in_memory` that begin a term."""
+        """(index, term) of entries that are no longer in memory. It includes at least the first entry of each term."""
         self._pages: dict[str, Sequence[Entry]] = {}
-        """Result of the last read of each reader."""
+        """Entries that were last read from disk for each reader, by the reader's name."""
         self._running_reads: dict[str, LogRead] = {}
         self.new_reads: list[LogRead] = []
-        """Reads that the caller has yet to start."""
+        """Requests to read entries from disk, which the caller has not started yet."""
         self.committed = committed
         self.applied = committed
         self.applying = committed
@@ -107,10 +110,10 @@ class RaftLog:
         return self._entries[index - self._first_in_memory]
 
     def slice(self, low: int, high: int, max_bytes: int, reader: str = _STATE_MACHINE) -> tuple[Entry, ...]:
-        """Return entries from `low` to at most `high` (inclusive), up to `max_bytes` in total, but at least one.
+        """Return entries from `low` to at most `high` (inclusive), up to `max_bytes` in total, but at least one entry.
 
-        If the first one is not in memory, return none and request a read. Call again after `finish_read`.
-        Raises `InvariantViolated` if the range is not in the log.
+        If the first entry is not in memory, return an empty tuple and request a read from disk. Call this again after
+        `finish_read`. Raises `InvariantViolated` if the range is not in the log.
         """
         if low > high:
             return ()
@@ -155,7 +158,7 @@ class RaftLog:
         self._pages[read.reader] = entries
 
     def cancel_reads(self) -> None:
-        """Discard the results of all reads, also of running ones, because the stored entries change."""
+        """Discard the results of all reads from disk, including unfinished reads, because the stored entries change."""
         self._pages.clear()
         self._running_reads.clear()
 
@@ -216,9 +219,9 @@ class RaftLog:
         return self.writing < self.last_index
 
     def start_write(self, *, with_entries: bool) -> tuple[Entry, ...]:
-        """Return the entries to write next, or none without `with_entries`.
+        """Return the entries to write next, or no entries if `with_entries` is false.
 
-        The caller must finish each call with `finish_write`.
+        The caller must call `finish_write` once for each call.
         """
         entries: tuple[Entry, ...] = ()
         if with_entries:
@@ -234,7 +237,10 @@ class RaftLog:
             self._evict()
 
     def _evict(self) -> None:
-        """Remove the oldest durable entries from memory. Remove more than needed, because each call moves all others."""
+        """Remove the oldest durable entries from memory.
+
+        This removes more entries than necessary, because each removal has to move all remaining entries in the list.
+        """
         index, limit = self._first_in_memory, self._recent_bytes * 15 // 16
         term = self._find_older_term(index - 1)
         for entry in self._entries:
@@ -261,7 +267,7 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """Advance the applied index. Raises `InvariantViolated` if its entry was not handed out."""
+        """Advance the applied index. Raises `InvariantViolated` if `take_committed` has not returned that entry yet."""
         if not self.applied <= index <= self.applying:
             raise InvariantViolated(f"applied {index} outside {self.applied}..{self.applying}")
         self.applied = index

@@ -16,7 +16,7 @@ import msgspec
 from discovery.model.identifiers import Address, ServerId
 
 Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-"""Index, term or sequence number. The log stores signed numbers of 64 bits, so the limit is lower."""
+"""Index, term or sequence number. The maximum leaves room below the signed 64-bit numbers that the log stores."""
 
 
 class EntryKind(enum.IntEnum):
@@ -35,7 +35,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 UNKNOWN_VOTE: Final = "?"
-"""Vote of a server that is being rebuilt (see `core`), in every term. It is not the ID of any server."""
+"""Value that a server stores as its vote while it is being rebuilt after the loss of its log (see `core`).
+
+It applies to every term, and is not the ID of any server.
+"""
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -88,12 +91,13 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a follower reports about its disk and its state. The core only delivers it.
+    """Report of a follower to the leader about its disk and its state. The Raft core only delivers it.
 
-    `can_lead`: it has ample space, and no other reason to refuse the leadership. `is_resting`: it has recently given up the
-    leadership because of its disk. Almost all recent writes to its log took at most `max_write_seconds` (None: unknown), and at
-    least `min_write_seconds`. `condition` names the reason why its state has not been current since the Unix time `since`. It is
-    empty if the state is current, and from release 0.3.0.
+    - `can_lead` is true if the follower has ample disk space, and no other reason to refuse the leadership.
+    - `is_resting` is true if it has recently given up the leadership because of its disk.
+    - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`, which is None if unknown.
+    - `condition` names the reason why its state has not been current since the Unix time `since`. It is empty if the state is
+      current, and in reports of release 0.3.0.
     """
 
     can_lead: bool = False
@@ -124,10 +128,11 @@ class AppendEntries(Envelope, frozen=True, array_like=True, tag=1):
 class AppendReply(Envelope, frozen=True, array_like=True, tag=2):
     """Reply to an append or a snapshot.
 
-    Success: the log up to `index` is durable on the sender and equal to the leader's.
+    After a success, the sender's log up to `index` is durable and equal to the leader's.
 
-    Refusal: `index` repeats the refused prev_index. The hint is the sender's last entry at or before it with a term not
-    above prev_term. A hint_term of 0 means that the sender has no such entry.
+    After a refusal, `index` repeats the `prev_index` of the refused append. `hint_index` and `hint_term` name the sender's last
+    entry at or before that index whose term is not above the append's `prev_term`. `hint_term` is 0 if the sender has no such
+    entry.
 
     `rebuild_id` is 0 unless the sender is being rebuilt.
     """
@@ -182,14 +187,14 @@ class VoteReply(Envelope, frozen=True, array_like=True, tag=6):
 class InstallSnapshot(Envelope, frozen=True, array_like=True, tag=7):
     """Header of a snapshot stream. The receiver passes it to the core when the whole file is verified and durable.
 
-    It is never sent as a message: a server would look for a file that it has not received.
+    The header is never sent as an ordinary Raft message, because its receiver would look for a file that it has not received.
     """
 
     meta: SnapshotMeta
 
 
 class SnapshotProgress(Envelope, frozen=True, array_like=True, tag=8):
-    """Notice of the receiver that a snapshot chunk arrived from the leader. It resets the election timer like a heartbeat."""
+    """Notice to a follower's core that a snapshot chunk has arrived. It resets the election timer like a heartbeat."""
 
 
 class TimeoutNow(Envelope, frozen=True, array_like=True, tag=9):

@@ -7,9 +7,10 @@ from typing import Final
 import msgspec
 
 DEAD_LEADER_GRACE_LEASES: Final = 1.25
-"""Number of lease timeouts for which followers support a leader after its last message, if its process was reported dead.
+"""Time for which followers refuse to elect a new leader after the old leader's process was reported dead.
 
-If the report is wrong, the leader's lease remains safe as long as clock rates differ by less than this factor.
+It is given in lease timeouts, and counts from the leader's last message. If the report is wrong, the leader's lease remains safe
+as long as clock rates differ by less than this factor.
 """
 RECENT_BYTES: Final = 8 << 20
 
@@ -43,13 +44,23 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     Otherwise a leader with a failed disk would keep its leadership by sending heartbeats.
     """
     commit_notice_delay: float = 0.005
-    """Time for which a new commit index waits for an append that can carry it. Not scaled by `raft_multiplier`."""
+    """Maximum time for which the leader waits for new entries before it sends a new commit index in an empty append.
+
+    It is not scaled by `raft_multiplier`.
+    """
     raft_multiplier: int = 1
     max_inflight_messages: int = 64
     min_inflight_bytes: int = 512 << 10
-    """Limit for the unacknowledged entries of a nearby follower. Both sides may have to process all of them at once."""
+    """Maximum size of the unacknowledged entries of a nearby follower.
+
+    The limit is small because both sides may have to process all these entries at once. For a distant follower, it grows up to
+    `max_inflight_bytes`.
+    """
     max_inflight_bytes: int = 8 << 20
-    """Size up to which that limit grows with the round trip. With the largest entry, it must fit into a peer's send queue."""
+    """Maximum size of the unacknowledged entries of a follower with a long round trip.
+
+    Together with the largest entry, this size must fit into a peer's send queue.
+    """
     max_message_bytes: int = 128 << 10
     """Maximum size of the entries in one append. A larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20
@@ -87,6 +98,6 @@ class Timings(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout: float
     lease_timeout: float
     dead_leader_grace: float
-    """Time for which followers support a leader after its last message, if its process was reported dead."""
+    """Time after a leader's last message for which followers elect no other, if its process was reported dead."""
     write_timeout: float
     commit_notice_delay: float

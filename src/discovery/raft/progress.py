@@ -67,7 +67,10 @@ class Window:
 
 
 class _AwaitedRound(NamedTuple):
-    """Timed heartbeat round that a follower has not replied to. `is_behind_appends` tells whether appends were in flight."""
+    """Periodic heartbeat round that a follower has not replied to yet.
+
+    `is_behind_appends` is true if appends were in flight when the heartbeat was sent.
+    """
 
     number: int
     sent_at: float
@@ -85,7 +88,7 @@ class Progress:
         self.acked_round = 0
         """Newest heartbeat round that the follower has replied to."""
         self.disk: DiskReport | None = None
-        """Report in the last reply to a heartbeat."""
+        """Follower's report about its disk, from its last reply to a heartbeat."""
         self.sent_commit = 0
         """Highest commit index sent to the follower."""
         self.append_due = True
@@ -94,7 +97,7 @@ class Progress:
         self.rebuild_id = 0
         """ID of the follower's latest rebuild (see `core`), or 0."""
         self.is_rebuilding = False
-        """Whether that rebuild is in progress. The follower then counts towards no majority."""
+        """Whether the follower is being rebuilt after the loss of its log. It then counts towards no majority."""
         self._probe_paused = False
         self._awaited: _AwaitedRound | None = None
 
@@ -145,15 +148,18 @@ class Progress:
             self.become_probe(max(min(prev_index, probe_next), self.match + 1))
 
     def await_round(self, number: int, now: float) -> None:
-        """Wait for the reply to a timed heartbeat round, unless an earlier one is still awaited.
+        """Start waiting for the follower's reply to a periodic heartbeat round, unless an earlier round is still awaited.
 
-        On a slow network, a newer round always begins before the reply arrives.
+        The earlier round is not replaced, because on a slow network a newer round always begins before the reply arrives.
         """
         if self._awaited is None:
             self._awaited = _AwaitedRound(number, now, is_behind_appends=len(self.window) > 0)
 
     def finish_round(self, number: int, now: float) -> bool:
-        """Record a reply to a heartbeat. Return whether it ends the wait: at most once per round trip and heartbeat interval."""
+        """Record a reply to a heartbeat, and return whether it answers the awaited round or a later one.
+
+        The result is true at most once per round trip, and at most once per heartbeat interval.
+        """
         awaited = self._awaited
         if awaited is None or number < awaited.number:
             return False

@@ -18,7 +18,10 @@ from .messages import Entry, HardState, InstallSnapshot, Message, SnapshotMeta
 
 
 class LogRead(msgspec.Struct, frozen=True):
-    """Request for stored entries from `low` to at most `high` (inclusive). `reader` names who waits for them."""
+    """Request to read the stored entries from `low` to at most `high` (inclusive).
+
+    `reader` names the follower or the state machine that needs them.
+    """
 
     reader: str
     low: int

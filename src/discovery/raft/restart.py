@@ -14,9 +14,10 @@ from .options import RECENT_BYTES
 
 
 def outline(entries: Iterable[Entry], recent_bytes: float) -> list[Entry]:
-    """Return the entries that a server needs to start, so that a log of any size fits into memory.
+    """Return only those entries that a server needs in memory to start, so that a log of any size can be loaded.
 
-    These are the first entry of each term, all configurations, and the newest entries up to `recent_bytes`, at least one.
+    This *outline* has the first entry of each term, all configurations, and the newest entries up to `recent_bytes`. It always
+    includes the last entry.
     """
     older: list[Entry] = []
     recent: deque[Entry] = deque()
@@ -33,7 +34,7 @@ def outline(entries: Iterable[Entry], recent_bytes: float) -> list[Entry]:
 
 
 def find_term(entries: Sequence[Entry], index: int) -> int:
-    """Return the term at `index`, which must be within the outline `entries`."""
+    """Return the term of the entry at `index`. `entries` is a result of `outline` that covers this index."""
     return entries[bisect_right(entries, index, key=lambda entry: entry.index) - 1].term
 
 
@@ -48,9 +49,11 @@ def is_contiguous(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> bo
 
 
 def build_log(snapshot: SnapshotMeta | None, entries: Sequence[Entry], recent_bytes: int = RECENT_BYTES) -> RaftLog:
-    """Return a log that starts at index 1 or after the snapshot. Otherwise its oldest entry becomes the base.
+    """Return the log in memory for a stored snapshot and stored entries.
 
-    Entries included in the snapshot count as applied. Raise `InvariantViolated` if `entries` do not continue the snapshot.
+    If the entries start neither at index 1 nor directly after the snapshot, the oldest entry becomes the log's base, of which
+    only the index and the term are kept. Entries included in the snapshot count as applied. Raises `InvariantViolated` if
+    `entries` do not continue the snapshot.
     """
     base_index, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
     snapshot_index = base_index

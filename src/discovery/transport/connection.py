@@ -14,7 +14,7 @@ from .tls_handshake import TlsFailure, describe_tls_error
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 WRITE_TIMEOUT_SECONDS: Final = 10.0
-"""Time for which the peer may accept no data while there is some to write."""
+"""Maximum time for which a peer may accept no data while data waits to be sent to it."""
 
 HIGH_WATER_BYTES: Final = 1 << 20
 """Number of unsent bytes above which a connection is congested."""

@@ -24,22 +24,25 @@ DIAL_TIMEOUT_SECONDS: Final = 10.0
 _MAX_MEASURED_SERVERS: Final = 16
 _FIRST_PAUSE_SECONDS: Final = 2.0
 _MAX_PAUSE_SECONDS: Final = 8.0
-"""Pause before the next connection to a busy server. It doubles with each failure in a row, and a random half is left out."""
+"""Maximum pause before the next connection to a busy server.
+
+The pause doubles with each failure in a row, and is shortened at random by up to half.
+"""
 
 
 class TlsHandshakeFailed(OSError):
-    """Failed TLS handshake. The text names the peer, the reason and the setting that decides."""
+    """Failed TLS handshake. The text names the peer, the reason and the configuration option that is responsible."""
 
 
 class Dialer:
-    """Opens connections to the servers of one datacenter. `datacenter` is None for the local one.
+    """Opener of connections to the servers of one datacenter. `datacenter` is None for the local datacenter.
 
     `bind_address` is the source address. If it is empty, the system chooses one. `timeout` is in seconds and includes the TLS
-    handshake. An address may name a child process of a server (`join_child_address`). `choose_cluster_id` returns the cluster
-    id that RPC calls present to an address, or an empty text.
+    handshake. An address may name a child process of a server (`join_child_address`). `choose_cluster_id` returns the cluster ID
+    that RPC calls send to an address, or an empty text.
 
-    With `back_off`, the dialer pauses before it connects again to a server that has let a TLS handshake wait and then fail.
-    Servers have none, because their handshakes never wait for others.
+    With `back_off`, the dialer pauses before it connects again to a server whose TLS handshake has failed after a long wait.
+    Servers do not use `back_off`, because their handshakes skip the queue of the `Listener`.
     """
 
     def __init__(
@@ -60,11 +63,14 @@ class Dialer:
         self._fastest_seconds: BoundedMap[str, float] = BoundedMap(_MAX_MEASURED_SERVERS)
         self._back_off = back_off
         self._busy: BoundedMap[str, tuple[float, float]] = BoundedMap(_MAX_MEASURED_SERVERS)
-        """End and limit of the latest pause, by address."""
+        """For each busy server, by address: the time at which the latest pause ends, and that pause's maximum length."""
 
     @property
     def connect_seconds(self) -> float:
-        """Time that the handshakes with the most distant server take: at least one round trip. 0 before the first connection."""
+        """Time that connecting to the most distant server takes at best, which is at least one round trip.
+
+        It is 0 before the first connection.
+        """
         return max(self._fastest_seconds.values(), default=0.0)
 
     def for_datacenter(self, datacenter: str) -> "Dialer":
@@ -84,7 +90,7 @@ class Dialer:
         return connection
 
     async def dial_without_certificate(self, address: str, connection: ConnectionT) -> ConnectionT:
-        """Connect to the calls that servers offer to clients without a certificate. Raises `OSError`."""
+        """Open a connection for the RPC methods that a server offers to clients without a certificate. Raises `OSError`."""
         await self._pause_if_busy(address)
         return await self._open(address, TLS_INSECURE, connection, self._timeout)
 

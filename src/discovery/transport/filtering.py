@@ -40,7 +40,7 @@ async def filter_node_services(expression: str, reply: IndexedNodeServices) -> I
 
 
 async def filter_node_service_list(expression: str, reply: IndexedNodeServiceList) -> IndexedNodeServiceList:
-    """Return what `filter_node_services` does, for the reply with a list."""
+    """Return the node with its matching services, like `filter_node_services`, for a reply that has them as a list."""
     found = reply.node_services
     matching = await apply_filter(expression, NodeService, found.services or ())
     return reply if found.services is None else replace(reply, node_services=replace(found, services=matching))

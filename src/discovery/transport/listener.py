@@ -1,12 +1,24 @@
 """TCP listener of the server port, which accepts all types of connections between agents.
 
-The first byte of a connection selects its protocol (see `connection_types`). It is read directly from the socket, before the
-transport is created, so that the TLS handshake or the protocol receives all bytes after it. Inside TLS, another type byte
-follows.
+The first byte of a connection, its *type byte*, selects the protocol (see `connection_types`). The listener reads this byte
+directly from the socket, before it creates the transport, so that the TLS handshake or the protocol receives all later bytes.
+Inside TLS, another type byte follows.
 
-When a server fails, thousands of its agents connect to the others, which need new Raft connections at the same moment. So all
-connections are accepted at once, and those of servers start first. The others wait in one queue, which is one client of the
-`WorkScheduler`: the agents that are connected must get their replies, or they would connect again.
+The problem: when a server fails, thousands of client agents connect to the remaining servers, and each TLS handshake occupies the
+event loop for 1 to 4 ms. At the same moment, these servers need new Raft connections to each other, and must keep replying to the
+agents that are already connected. Without replies, those agents would connect again and add more handshakes.
+
+The rule: the listener accepts every connection without delay, but may delay its *handshake*, which is the setup of TLS, if any,
+and of the protocol. The handshake of another server starts at once. All other handshakes wait in one queue. The `WorkScheduler`,
+which divides the time of the event loop among clients, treats this whole queue as a single client.
+
+1. The leader fails, and 2,000 of its agents connect to server B with TLS. B accepts them all, and queues their handshakes.
+2. Server C connects to B for the election. B knows that C's IP address is a server's, so this handshake skips the queue.
+3. B starts the queued handshakes a few at a time. In between, it replies to the agents that are connected.
+4. B refuses a TLS connection that has waited for `MAX_QUEUE_SECONDS`, because its agent is about to time out. The agent retries.
+
+It would be simpler to accept connections slowly, and leave the others in the kernel's queue. But the listener learns the address
+of a peer only by accepting its connection, so C would wait behind the 2,000 agents.
 """
 
 import asyncio
@@ -35,34 +47,53 @@ log = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096
 _ACCEPTED_AT_ONCE: Final = 64
-"""Number of connections that one event loop iteration accepts."""
+"""Maximum number of connections that one event loop iteration accepts."""
 HANDSHAKES_AT_ONCE: Final = 4
-"""Number of handshakes that wait for the scheduler. It cannot measure their 1 to 4 ms, which the event loop spends later."""
+"""Maximum number of handshakes that wait for the `WorkScheduler` at the same time.
+
+The scheduler cannot limit handshakes by itself: the event loop spends their 1 to 4 ms later, where the scheduler does not measure
+the time.
+"""
 _MAX_TURN_SECONDS: Final = 0.1
-"""Time after which they start anyway. Thousands of busy clients would otherwise leave them almost no share."""
+"""Maximum time for which a handshake waits for the `WorkScheduler`.
+
+Without this limit, thousands of busy clients would leave almost no time for handshakes.
+"""
 MAX_UNFINISHED: Final = 64
-"""Number of addresses with an unfinished TLS handshake. Their replies may arrive together, and are processed without a pause."""
+"""Maximum number of IP addresses with an unfinished TLS handshake.
+
+The next TLS messages of all these clients may arrive together, and the event loop then processes them without a pause.
+"""
 MAX_QUEUE_SECONDS: Final = DIAL_TIMEOUT_SECONDS - 2
-"""Time for which a TLS connection may wait. In a longer queue, each handshake would start just before its agent gives up."""
+"""Maximum time for which a TLS connection waits for the start of its handshake.
+
+With a longer wait, each handshake would start just before its agent times out, and the work would be wasted.
+"""
 _NEW_CONNECTIONS: Final = "new connections"
-"""Client of the scheduler for all handshakes."""
+"""Name under which the `WorkScheduler` counts all queued handshakes together as one client."""
 _RETRY_SECONDS: Final = 0.1
 """Pause after a failure to accept, which usually means that the process has too many open files."""
 _LOGGED_AT_ONCE: Final = 5
-"""Number of refusals that are logged without a pause. They may have different reasons."""
+"""Maximum number of refused connections that are logged in a burst. They may have different reasons."""
 
 _MIN_SILENCE_SECONDS: Final = 1.0
-"""Age from which a connection without a complete message is closed in favour of a new one of the same client."""
+"""Minimum age of a connection that is closed because it has not delivered a complete message yet.
+
+The listener closes such a connection only if its client opens another one while it is at its connection limit.
+"""
 
 CreateConnection = Callable[[], Connection]
 Protocols = Mapping[int, CreateConnection]
 """Functions that create the protocol of a new connection, by type byte."""
 ChildProcesses = dict[int, Callable[[socket.socket, str], None]]
-"""Functions that send a connection and its client's IP address to a child process, by its number. They raise `OSError`."""
+"""Function for each child process, by process number, that passes a connection to that process.
+
+The arguments are the socket and the client's IP address. The functions raise `OSError`.
+"""
 
 
 class _Slot:
-    """Place of one connection among those of its client. `connection` is None during the handshake."""
+    """One connection, as counted in its client's connection limit. `connection` is None during the handshake."""
 
     __slots__ = ("accepted_at", "connection", "handshake")
 
@@ -84,15 +115,18 @@ class _Slot:
 
 
 class Listener:
-    """Accepts connections and creates the protocol that the type byte selects.
+    """Listener that accepts connections, and creates the protocol that the type byte of each selects.
 
-    `handshake_timeout` is the time in seconds for the type byte and the TLS handshake, and `first_message_timeout` the time for
-    the first message after it. `max_per_client` limits the connections from one IP address, unless it is 0. A client at
-    its limit can still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the
-    protocol for clients without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never
-    wait for others.
-    Such a host may have `extra_per_server` more connections. Those that go to one of `child_processes` count only there.
-    `check_type` gets the type byte of each supported connection, and may raise `HandshakeRefused`.
+    - `handshake_timeout` is the maximum time in seconds for the type byte and the TLS handshake. `first_message_timeout` is the
+      maximum time for the first message after that.
+    - `max_per_client` limits the connections from one IP address, unless it is 0. A client at its limit can still connect if one
+      of its connections has not delivered a message yet. The listener then closes that connection.
+    - `accept_uncertified` creates the protocol for clients that have no certificate yet. It is None if this server issues no
+      certificates.
+    - `is_server` returns whether an IP address is a server's. The handshakes of a server skip the queue, and a server may have
+      `extra_per_server` more connections.
+    - A connection that is passed to one of `child_processes` no longer counts in this listener's limits.
+    - `check_type` gets the type byte of each supported connection, and may raise `HandshakeRefused`.
     """
 
     def __init__(
@@ -183,7 +217,7 @@ class Listener:
             self._admit(sock, address)
 
     def _admit(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        """Start the handshake of a new connection, unless its client has too many."""
+        """Start the handshake of a new connection, unless its client has too many connections."""
         client = remove_mapped_prefix(address[0])
         peer = join_host_port(client, address[1])
         slots = self._slots.setdefault(client, {})
@@ -198,7 +232,10 @@ class Listener:
         slot.handshake = self._tasks.spawn(self._start_connection(sock, client, peer, slot))
 
     def _close_silent_connection(self, client: str, slots: dict[_Slot, None]) -> bool:
-        """Close the oldest connection of a client that has not sent a message. Return False if there is none."""
+        """Close the client's oldest connection that has not delivered a message yet.
+
+        Return False if the client has no such connection that is at least `_MIN_SILENCE_SECONDS` old.
+        """
         latest = asyncio.get_running_loop().time() - _MIN_SILENCE_SECONDS
         slot = next((slot for slot in slots if slot.accepted_at <= latest and slot.is_silent), None)
         if slot is None:
@@ -241,7 +278,10 @@ class Listener:
                 connection.await_first_message(self._first_message_timeout)
 
     async def _wait_for_unfinished(self, client: str) -> None:
-        """Wait until few TLS handshakes are unfinished. An address counts once, so that a slow one cannot delay all others."""
+        """Wait until fewer than `MAX_UNFINISHED` IP addresses have an unfinished TLS handshake.
+
+        Each address counts only once, so that one slow client with many connections cannot delay all other clients.
+        """
         if client in self._unfinished_clients:
             return
         handshake = asyncio.current_task()
@@ -252,9 +292,10 @@ class Listener:
         handshake.add_done_callback(lambda _: self._unfinished.release())
 
     async def _wait_for_turn(self, sock: socket.socket, client: str, timeout: asyncio.Timeout, *, is_tls: bool) -> None:
-        """Wait until the earlier handshakes have started.
+        """Wait in the queue of handshakes until this connection may start its handshake.
 
-        Raises `HandshakeRefused` and `OSError`. A client without TLS has sent its calls already, so it is never refused here.
+        Raises `HandshakeRefused` if a TLS connection waits too long, and `OSError`. A client without TLS has sent its calls
+        already, so it is never refused here.
         """
         if is_tls:
             # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.
@@ -282,7 +323,10 @@ class Listener:
         timeout.reschedule(asyncio.get_running_loop().time() + self._handshake_timeout)
 
     async def _complete_handshake(self, sock: socket.socket, client: str, timeout: asyncio.Timeout) -> Connection | None:
-        """Read the type byte, and return the connection unless it is passed on. Raises `HandshakeRefused` and `OSError`."""
+        """Read the type byte, complete the handshake, and return the connection.
+
+        Return None if the connection is for a child process. Raises `HandshakeRefused` and `OSError`.
+        """
         loop = asyncio.get_running_loop()
         try:
             configure_socket(sock)
@@ -310,7 +354,11 @@ class Listener:
         return await _attach(create, sock)
 
     def _pass_to_child(self, sock: socket.socket, client: str, number: bytes) -> None:
-        """Pass a connection on. If the process does not run, close it at once: peers then know that a leader has failed."""
+        """Pass a connection to the child process with this number.
+
+        If that process is not running, close the connection at once. If the process was a Raft leader, its peers learn from this
+        that it has failed.
+        """
         with sock:
             if number and number[0] in self._child_processes:
                 self._child_processes[number[0]](sock, client)
@@ -403,7 +451,10 @@ class _TlsTypeReader(Connection):
 
 
 async def _accept(listening: socket.socket) -> tuple[socket.socket, tuple[str, int]]:
-    """Return the next connection. uvloop alone would wait for the next iteration even if there is one. Raises `OSError`."""
+    """Accept the next connection, without waiting if one is pending. Raises `OSError`.
+
+    uvloop's `sock_accept` alone would always wait for the next event loop iteration.
+    """
     try:
         return listening.accept()
     except BlockingIOError:
@@ -428,9 +479,10 @@ def _is_closed_by_peer(sock: socket.socket) -> bool:
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
-    """Create the connection of a socket, also if the caller is cancelled. The connection is closed then.
+    """Create the protocol and the transport of a socket. If the caller is cancelled, finish that and then close them.
 
-    An interrupted transport of uvloop never reports the loss of the connection, whose timers and buffers would remain.
+    If its creation were interrupted, a transport of uvloop would never report the loss of the connection, and the connection's
+    timers and buffers would remain.
     """
     # With TLS, uvloop returns its own protocol instead of this one.
     connection = create()

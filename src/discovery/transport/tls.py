@@ -61,10 +61,13 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     key_file: str = ""
     client_cert_file: str = ""
     client_key_file: str = ""
-    """Certificate and key for outgoing connections, if they are not `cert_file` and `key_file`."""
+    """Certificate and key for outgoing connections. If they are empty, `cert_file` and `key_file` are used."""
     allowed_common_names: tuple[str, ...] = ()
     allowed_hosts: tuple[str, ...] = ()
-    """Unless both are empty, the certificate of a peer needs one of these names, in both directions."""
+    """Common names and host names that a peer's certificate may have, on incoming and outgoing connections.
+
+    The certificate must match one name from each list that is not empty.
+    """
     verify_incoming: bool = False
     verify_outgoing: bool = False
     verify_server_hostname: bool = False
@@ -99,15 +102,19 @@ class TlsContexts(msgspec.Struct, frozen=True):
     incoming: AlertingContext | None
     outgoing: ssl.SSLContext | None
     incoming_uncertified: ssl.SSLContext | None = None
-    """Context for clients that request their first certificate. It does not require one."""
+    """TLS context for clients that request their first certificate. It does not require a client certificate."""
     files: dict[str, bytes] = {}
-    """Content of the files at that time, by the field of `options`. That of `ca_path` is under `ca_file`."""
+    """Content of the files when the contexts were created, by the name of the field in `options`.
+
+    The certificates from `ca_path` are stored under `ca_file`.
+    """
 
 
 class PortableTls(msgspec.Struct, frozen=True):
     """TLS settings for a child process. `certificate` and `key` are from `auto_encrypt`, in PEM, or empty.
 
-    A child uses the `files` of its agent's `TlsContexts`. Those on the disk may have become unusable since the agent read them.
+    `files` has the contents of the files as the agent read them. The child does not read the files itself, because they may have
+    become unusable since then.
     """
 
     options: TlsOptions
@@ -116,7 +123,7 @@ class PortableTls(msgspec.Struct, frozen=True):
     key: str = ""
 
     def create_contexts(self) -> TlsContexts:
-        """Return the contexts that the agent has created from the files. Raises `InvalidTls`."""
+        """Create the same TLS contexts as the agent has, from the contents in `files`. Raises `InvalidTls`."""
         with ExitStack() as stack:
             paths = {option: stack.enter_context(provide_file(content)) for option, content in self.files.items()}
             contexts = read_contexts(msgspec.structs.replace(self.options, **paths))
@@ -134,7 +141,7 @@ class PortableTls(msgspec.Struct, frozen=True):
 
 
 def read_contexts(options: TlsOptions) -> TlsContexts:
-    """Read and check all files in `options`, also those that are not used yet. Raises `InvalidTls`."""
+    """Create the TLS contexts. Check all files in `options`, including those that are not used yet. Raises `InvalidTls`."""
     if options.verify_incoming and not (options.cert_file or options.awaits_certificate):
         raise InvalidTls("verify_incoming", "verify_incoming is set without cert_file and key_file, set both")
     if not _uses_tls(options):
@@ -163,7 +170,10 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
 
 
 def _read_files(options: TlsOptions) -> dict[str, bytes]:
-    """Return `TlsContexts.files`. If a file changes before OpenSSL reads it, the agent notices that and reads all again."""
+    """Return the contents of the certificate and key files, by option name.
+
+    OpenSSL reads the files separately. If a file changes in between, the agent notices that and reads all files again.
+    """
     names = ("ca_file", "cert_file", "key_file", "client_cert_file", "client_key_file")
     paths = {option: [Path(path)] for option in names if (path := getattr(options, option))}
     if options.ca_path and not options.ca_file:
@@ -177,24 +187,24 @@ def _read_files(options: TlsOptions) -> dict[str, bytes]:
 
 
 def _uses_tls(options: TlsOptions) -> bool:
-    """Return whether there is a setting that needs a context, or that only a context can check."""
+    """Return whether a TLS context must be created, either to use it or to check that the options are valid."""
     files = options.ca_file or options.ca_path or options.cert_file or options.key_file
     needs_context = options.verify_outgoing or options.verify_server_hostname or options.awaits_certificate
     return bool(files or needs_context or options.cipher_suites or options.min_version not in _VERSIONS)
 
 
 class Tls:
-    """Current TLS contexts of the server port. `replace` changes those of later connections."""
+    """Current TLS contexts of the server port. After `replace`, new connections use the new contexts."""
 
     def __init__(self, source: TlsOptions | TlsContexts) -> None:
         """Raise `InvalidTls` if the options contradict each other or a file cannot be used."""
         self.trusted = ""
-        """Authorities in PEM that incoming connections may have besides those in the files."""
+        """Certificate authorities in PEM that are trusted for incoming connections, in addition to those in the files."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
         self._failures: BoundedMap[str, tuple[float, TlsFailure]] = BoundedMap(_MAX_FAILED_HOSTS)
 
     def record_handshake(self, host: str, failure: TlsFailure | None) -> None:
-        """Remember why the latest incoming handshake from an IP address has failed. None: it has succeeded."""
+        """Record why the latest incoming handshake from an IP address has failed. Pass None if it has succeeded."""
         if failure is None:
             self._failures.pop(host)
         else:
@@ -215,7 +225,10 @@ class Tls:
         self.trust(self.trusted)
 
     def trust(self, authorities: str) -> None:
-        """Accept client agents of these authorities in PEM too. Those of earlier calls remain until the next `replace`."""
+        """Also accept client agents whose certificates are from these authorities, given in PEM.
+
+        Authorities from earlier calls remain trusted until the next `replace`.
+        """
         self.trusted = authorities
         if authorities and self.incoming is not None:
             self.incoming.add_authorities(authorities)
@@ -241,7 +254,7 @@ class Tls:
 
     @property
     def server_name_setting(self) -> str:
-        """Option that requires the name of the local servers for Raft connections. Empty: none does."""
+        """Name of the option that makes Raft connections require a server's name in the certificate, or empty if none does."""
         options = self._options
         if not options.verify_incoming:
             return ""
@@ -257,11 +270,14 @@ class Tls:
 
     @property
     def verifies_server_names(self) -> bool:
-        """Whether clients require the names of servers in their certificates."""
+        """Whether outgoing connections require the name `server.<datacenter>.<domain>` in the server's certificate."""
         return self._options.verify_server_hostname
 
     def is_agent(self, tls_session: ssl.SSLObject) -> bool:
-        """Return whether the peer may call this server. Services have certificates of the same authority as client agents."""
+        """Return False if the peer's certificate is that of a mesh service, which may not call this server.
+
+        The check is needed with `auto_encrypt`, where services and client agents get their certificates from the same authority.
+        """
         if not (self._options.issues_certificates and self._options.verify_incoming):
             return True
         certificate = tls_session.getpeercert() or {}
@@ -314,7 +330,10 @@ def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
 
 
 def _set_ciphers(context: ssl.SSLContext, names: str) -> None:
-    """Allow only the named ciphers. Raises `InvalidTls` for unknown ones, which OpenSSL would ignore if it knows another."""
+    """Allow only the named ciphers. Raises `InvalidTls` for an unknown name.
+
+    OpenSSL itself ignores unknown names as long as it knows one of the others.
+    """
     if not names:
         return
     try:

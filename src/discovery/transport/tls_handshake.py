@@ -1,7 +1,8 @@
-"""TLS handshakes, descriptions of failed ones, and certificates that exist only in memory.
+"""TLS handshakes, descriptions of failed handshakes, and certificates that exist only in memory.
 
-A description states what is wrong with which certificate, and the setting that decides. So that the peer can log it too,
-`accept_tls` and `connect_tls` send the alert of a failed handshake, which the event loop would discard.
+A description states what is wrong with which certificate, and names the responsible configuration option. After a failed
+handshake, `accept_tls` and `connect_tls` send the TLS alert, so that the peer can log the reason too. The event loop alone would
+discard this alert.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from .connection_types import SNAPSHOT
 
 
 class TlsFailure(NamedTuple):
-    """Reason of a failed TLS connection, and the configuration option that decides."""
+    """Reason why a TLS connection has failed, and the configuration option that is responsible."""
 
     reason: str
     setting: str
@@ -66,7 +67,7 @@ _REASONS: Final = {
 
 
 class HandshakeRefused(Exception):
-    """Reason to refuse a connection. `setting` is the configuration option that decides, or empty."""
+    """Reason to refuse a connection. `setting` is the responsible configuration option, or empty."""
 
     def __init__(self, reason: str, setting: str = "") -> None:
         super().__init__(reason)
@@ -131,7 +132,11 @@ class _AlertingSession(ssl.SSLObject):
 
 
 class Authority(NamedTuple):
-    """Certificate of an authority in DER. Its names are without case and spaces, so those that OpenSSL finds equal are equal."""
+    """Certificate of an authority, in DER.
+
+    Its subject and issuer are stored without case and spaces, so that names that OpenSSL treats as equal also compare as equal
+    here.
+    """
 
     subject: frozenset[str]
     issuer: frozenset[str]
@@ -155,7 +160,7 @@ class AlertingContext(ssl.SSLContext):
     added_authorities: frozenset[bytes] = frozenset()
     """Certificates in DER that this context trusts only because of `add_authorities`."""
     intermediates: Sequence[Authority] = ()
-    """Intermediate authorities of the own certificate, which are valid only with a trusted root."""
+    """Intermediate authorities in this agent's certificate file. They are valid only together with a trusted root."""
     allowed_common_names: Sequence[str] = ()
     allowed_hosts: Sequence[str] = ()
 
@@ -257,7 +262,7 @@ def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str)
 def provide_file(content: bytes) -> Iterator[str]:
     """Yield the path of a file with this content, because OpenSSL reads only files. It is in memory, if the system allows it."""
     has_memory_files = hasattr(os, "memfd_create") and Path("/proc/self/fd").exists()
-    # A temporary file can be read by the present user only, and exists for a moment.
+    # A temporary file can be read by the current user only, and exists for a moment.
     with open(os.memfd_create("certificate"), "wb") if has_memory_files else tempfile.NamedTemporaryFile() as file:
         file.write(content)
         file.flush()

@@ -23,18 +23,18 @@ from discovery.model.feature import START_BYTES
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
-"""Limits for the members in bytes."""
+"""Maximum size in bytes of each file in the archive."""
 VERSION: Final = 1
-"""Highest version that is read. Consul's archives have it, and those of release 0.2.0."""
+"""Highest archive version that can be read. The archives of Consul and of release 0.2.0 have this version."""
 OWN_VERSION: Final = -1
-"""Version of the archives that our servers write.
+"""Version of the archives that our servers write, chosen so that Consul refuses them without harm.
 
-Consul checks the version before it replaces its state, and would end at our `state.bin` otherwise. With 0, Consul would
-first cancel its unfinished writes.
+Consul checks the version before it replaces its state. If it accepted the version, our `state.bin` would end its process. With
+version 0, Consul would first cancel its unfinished writes.
 """
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
-"""Limit for the empty blocks at the end. Tools write up to 10 KiB."""
+"""Maximum size of the empty blocks at the end of the tar file. Tools write up to 10 KiB."""
 _USTAR_LIMIT_BYTES: Final = 8 << 30
 _PAX_SIZE: Final = re.compile(rb"\d+ size=(\d{1,19})\n")
 _GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
@@ -46,7 +46,10 @@ _SMALL_STATE_BYTES: Final = 32 << 20
 _SAMPLES: Final = 4
 _SAMPLE_BYTES: Final = 2048
 _USEFUL_RATIO: Final = 0.7
-"""Ratio above which data is stored without compression. zlib needs half a minute for a gigabyte of random bytes."""
+"""Ratio of compressed to original size above which data is stored without compression.
+
+Compressing such data is slow and gains little: zlib needs half a minute for a gigabyte of random bytes.
+"""
 
 
 class ArchiveMeta(msgspec.Struct, frozen=True, rename="pascal"):
@@ -83,7 +86,7 @@ class Packer:
         self._gzip_header, self._gzip_checksum, self._gzip_size = _GZIP_HEADER, 0, 0
 
     def add(self, state: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the pieces that the next chunks of the state complete."""
+        """Add the next chunks of the state, and yield the pieces of the archive that are now complete."""
         for chunk in state:
             self._digest.update(chunk)
             self._written += len(chunk)
@@ -165,7 +168,10 @@ def read_state(file: BinaryIO) -> Iterator[bytes]:
 
 
 def read_start(file: BinaryIO) -> bytes:
-    """Return the start of the state of an archive, or of any other file, and rewind the file. Raises `RequestFailed`."""
+    """Return the first bytes of the state in an archive, or of the file itself if it is not an archive.
+
+    The file is rewound afterwards. Raises `RequestFailed`.
+    """
     file.seek(0)
     start = file.read(START_BYTES)
     if is_compressed(start):
@@ -186,7 +192,7 @@ def _parse_checksums(text: bytes) -> dict[str, str]:
 
 
 def _read_members(file: BinaryIO) -> Iterator[tuple[str, bytes]]:
-    """Yield the names and the content of all members, in chunks. The first chunk of each member is empty."""
+    """Yield (name, chunk) for the content of all files in the archive. The first chunk of each file is empty."""
     reader = _GzipReader(file)
     found: set[str] = set()
     while any(block := reader.read(tarfile.BLOCKSIZE)):
@@ -242,7 +248,7 @@ class EndFinder:
         self._start = b""
 
     def is_in(self, chunk: bytes) -> bool:
-        """Return whether the archive ends in the next chunk. Raises `RequestFailed` if it is damaged."""
+        """Process the next chunk, and return whether the archive ends in it. Raises `RequestFailed` if it is damaged."""
         self._start += chunk[: len(_GZIP_HEADER) - len(self._start)]
         try:
             while chunk and not self._decompressor.eof:
@@ -260,7 +266,10 @@ class EndFinder:
 
 
 def peek_compressed(file: BinaryIO) -> bytes:
-    """Return the start of the content of a gzip file, and rewind it. Empty if it is damaged, which `verify` reports."""
+    """Return the first decompressed bytes of a gzip file, and rewind the file.
+
+    The result is empty if the file is damaged, which `verify` reports.
+    """
     try:
         return _GzipReader(file).read(START_BYTES)
     except InvalidRequest:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Limits(NamedTuple):
-    """Numbers of values, and of lists and maps among them."""
+    """Maximum number of values in a request, and maximum number of lists and maps among these values."""
 
     values: int
     containers: int
@@ -32,7 +32,10 @@ BULK_REQUEST: Final = Limits(values=2_097_152, containers=262_144)
 _PART: Final = Limits(values=65_536, containers=8192)
 """Limits for each element of a long list, and for the rest of the request. Each of them is decoded in one step."""
 _MAX_DEPTH: Final = MAX_NESTING + 8
-"""Limit for nested lists and maps. A nested value from an HTTP request is itself nested in the fields of the RPC request."""
+"""Maximum depth of nested lists and maps.
+
+It exceeds the limit for HTTP requests, because a value from an HTTP request is itself nested in the fields of the RPC request.
+"""
 _SMALL_BYTES: Final = 16_384
 """Size up to which a request with few containers is decoded without counting."""
 _LONG_LIST: Final = 64
@@ -42,7 +45,10 @@ _VALUES_PER_STEP: Final = 16_384
 
 
 def _create_sizes() -> tuple[int, ...]:
-    """Return the encoded size of a value by its first byte. 0: it has a length, or is a container."""
+    """Return a table with the encoded size of a MessagePack value for each first byte.
+
+    The size is 0 if the value has a length field, or is a list or map.
+    """
     sizes = {0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}
     sizes |= {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
     sizes |= dict.fromkeys((*range(128), *range(224, 256)), 1)
@@ -52,7 +58,7 @@ def _create_sizes() -> tuple[int, ...]:
 
 _SIZES: Final = _create_sizes()
 _LENGTH_WIDTHS: Final = {0xD9: 1, 0xDA: 2, 0xDB: 4, 0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4}
-"""Bytes that encode the length of text, bytes and extensions, by the first byte."""
+"""Size of the length field of a text, binary or extension value, by the value's first byte."""
 _EXTENSIONS: Final = (0xC7, 0xC8, 0xC9)
 _CONTAINER_STARTS: Final = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 _IS_CONTAINER_START: Final = bytes(byte in _CONTAINER_STARTS for byte in range(256))
@@ -66,7 +72,7 @@ def is_simple(data: bytes) -> bool:
 def decode_in_steps(data: bytes, value_type: type[T], limits: Limits = REQUEST) -> Generator[None, None, T]:
     """Decode one object of the given type, and return it. Other tasks may run between the steps.
 
-    Raises `go_msgpack.DecodeError`, also if the object exceeds `limits` or is nested too deeply.
+    Raises `go_msgpack.DecodeError` if the object is invalid, exceeds `limits` or is nested too deeply.
     """
     scanner = _Scanner(data, limits)
     long_list = yield from scanner.find_long_list()
@@ -88,7 +94,7 @@ def decode_in_steps(data: bytes, value_type: type[T], limits: Limits = REQUEST) 
 
 
 class _Chunk(NamedTuple):
-    """Some elements of a long list. `header` is that of a list with as many elements."""
+    """Consecutive elements of a long list. `header` is the MessagePack header for a list of just these elements."""
 
     header: bytes
     start: int

@@ -28,7 +28,10 @@ T = TypeVar("T")
 Document: TypeAlias = dict[str, Any]
 
 TRANSFER_LEADER_PATH: Final = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
-"""Consul has this method only in gRPC. Field 1 is the ID of the server in the request, and the success in the reply."""
+"""Path of Consul's method that transfers leadership, which it offers only over gRPC.
+
+Field 1 of the request is the ID of the target server. Field 1 of the reply tells whether the transfer succeeded.
+"""
 
 _TIMES: Final = ("CreatedAt", "UpdatedAt", "LegacyCreateTime", "LegacyUpdateTime", "StableSince", "LastTransitionTime")
 _DURATIONS: Final = ("ConnectTimeout", "RequestTimeout", "IdleTimeout", "LastContact")
@@ -45,7 +48,10 @@ _FROM_GO: Final[dict[str, Callable[[Any], object]]] = {
     "Weight": round_weight,
     "Hash": lambda value: value,
 }
-"""Conversions by the name of the field. Durations stay numbers, which the records of entries accept."""
+"""Functions that convert a value from Consul's form to ours, by field name.
+
+Durations stay numbers, because the records of configuration entries accept numbers.
+"""
 
 _FREE_FORM: Final = frozenset({"Meta", "LegacyMeta", "ServiceMeta", "Config", "ProxyConfig", "Arguments", "Add", "Set"})
 """Fields whose keys and values the user has chosen. Nothing in them is converted, and empty values remain."""
@@ -53,7 +59,7 @@ _POINTERS: Final = {
     "Limits": ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"),
     "PassiveHealthCheck": ("EnforcingConsecutive5xx", "MaxEjectionPercent", "BaseEjectionTime"),
 }
-"""Fields in which 0 differs from no value, by the field that contains them."""
+"""Fields in which 0 means something different from a missing value, by the name of their parent field."""
 
 _AUTOPILOT_GROUPS: Final = {
     "Server": ("ID", "Name", "Address", "NodeStatus", "NodeType", "Version", "Meta"),
@@ -71,17 +77,26 @@ _UNSUPPORTED: Final = {
     **dict.fromkeys(_SCOPES, "this cluster has no namespaces and no partitions"),
     **dict.fromkeys(("Peer", "PeerName", "SamenessGroup"), "this cluster has no peers"),
 }
-"""Fields of Consul's requests that change the result, and that we do not apply, with the explanation for the caller."""
+"""Fields of Consul's requests that would change the result but that we do not support.
+
+Each has the explanation for the caller's error.
+"""
 _ANY_SCOPE: Final = ("default", "*")
 _USES: Final = {
     (key := go_msgpack.encode(name)): re.compile(key + rb"(?![\xa0\xc0\xc2]" + (rb"|\xa7default)" if name in _SCOPES else b")"))
     for name in _UNSUPPORTED
 }
-"""Pattern for each encoded name, if it is not followed by an empty text, nil, false or the default scope."""
+"""Regular expression for each unsupported field that finds it in an encoded request, by the encoded field name.
+
+It does not match if the value is an empty text, nil, false, or the default namespace or partition.
+"""
 
 
 def may_be_unsupported(body: bytes) -> bool:
-    """Return whether an encoded request needs `refuse_unsupported`. This costs much less than decoding it again."""
+    """Return whether an encoded request may set an unsupported field, so that `refuse_unsupported` must check it.
+
+    This test costs much less than decoding the request again.
+    """
     return any(key in body and use.search(body) for key, use in _USES.items())
 
 
@@ -114,7 +129,10 @@ def _to_text(value: Any) -> Any:
 
 @cache
 def _list_declared(kind: Any) -> dict[str, Any] | None:
-    """Return the type of each field of a record, or of the records in a list. None: `kind` has no records."""
+    """Return the type of each field of a record type, or of the record type in a list type.
+
+    Return None if `kind` contains no record type.
+    """
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
     parts = () if get_origin(kind) is dict else get_args(kind)
@@ -125,12 +143,12 @@ def _list_declared(kind: Any) -> dict[str, Any] | None:
 
 
 def to_document(record: object) -> Any:
-    """Return our body of a record as a document."""
+    """Convert a record to a document: a dict with Go's field names, and with the values in our form."""
     return msgspec.msgpack.decode(go_msgpack.encode(record))
 
 
 def to_record(document: object, record_type: type[T]) -> T:
-    """Return the record for a document in our form. Raises `DecodeError`."""
+    """Convert a document, a dict with Go's field names and values in our form, to a record. Raises `DecodeError`."""
     return go_msgpack.decode(go_msgpack.encode(document), record_type)
 
 
@@ -146,7 +164,10 @@ def to_go(value: Any, field: str = "") -> Any:
 
 
 def remove_nulls(value: Any) -> Any:
-    """Return free-form settings without null in their maps and lists. Consul 1.8 cannot decode some structs with one."""
+    """Return free-form settings with all nulls removed from their maps and lists.
+
+    Consul 1.8 cannot decode some structs that contain such a null.
+    """
     if isinstance(value, dict):
         return {name: remove_nulls(item) for name, item in value.items() if item is not None}
     return [remove_nulls(item) for item in value if item is not None] if isinstance(value, list) else value
@@ -195,12 +216,15 @@ def is_blob(body: Buffer) -> bool:
 
 
 def encode_blob(*values: object) -> bytes:
-    """Return the content of a blob. It becomes a blob when it is encoded itself."""
+    """Return the encoded values one after another.
+
+    When these bytes are encoded as a MessagePack string, they form a blob, as Consul uses it for configuration entries.
+    """
     return b"".join(map(go_msgpack.encode, values))
 
 
 def split_blob(content: bytes) -> Iterator[bytes]:
-    """Yield the encoded values in the content of a blob. Raises `DecodeError` when one more is requested than it has."""
+    """Yield the encoded values in the content of a blob. Raises `DecodeError` if the caller reads past the last value."""
     scanner = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=max(len(content), 1))
     scanner.feed(content)
     while True:
@@ -228,7 +252,10 @@ def entry_to_go(entry: Document) -> Document | bytes:
 
 
 def entry_from_go(kind: str, entry: Document | bytes) -> Document:
-    """Return an entry with its kind and name, which Consul's struct for `mesh` lacks. Raises `DecodeError`."""
+    """Convert a configuration entry from Consul's form to ours. Raises `DecodeError`.
+
+    The result always has a kind and a name, although Consul's struct for the kind `mesh` lacks them.
+    """
     fields = read_document(next(split_blob(entry))) if isinstance(entry, bytes) else entry
     if not isinstance(fields, dict):
         raise DecodeError(f"expected a configuration entry, got {type(fields).__name__}")
@@ -239,7 +266,7 @@ def entry_from_go(kind: str, entry: Document | bytes) -> Document:
 
 
 def autopilot_server_to_go(server: Document) -> Document:
-    """Return a server of `Operator.AutopilotState` with its fields in Consul's groups."""
+    """Convert a server of `Operator.AutopilotState` to Consul's form, which nests its fields in three groups."""
     grouped = {group: {name: server[name] for name in names} for group, names in _AUTOPILOT_GROUPS.items()}
     grouped["Server"] |= {"RaftVersion": 3, "IsLeader": server["Status"] == "leader"}
     return {**grouped, "State": server["Status"]}

@@ -1,7 +1,8 @@
-"""Intentions for releases of Consul that cannot express all of ours.
+"""Conversion of intentions for releases of Consul that do not know all fields of ours.
 
-Consul drops the fields that it does not know. An intention without its conditions would allow more, and one without its peer
-would apply to a local service. So it is replaced by a denial, left out, or refused. The functions work on documents.
+Consul drops the fields that it does not know. An intention without its conditions would allow more, and an intention without its
+peer would apply to a local service. So such an intention is replaced by a denial, left out, or refused. The functions work on
+documents: dicts with Go's field names.
 
 Source: Consul's documentation of `service-intentions`, and the replication between its datacenters.
 """
@@ -34,15 +35,24 @@ _KIND_OF_FIELD: Final = {
     "Contains": "rate-limit",
     "IgnoreCase": "rate-limit",
 }
-"""Newer fields of `service-intentions`. Each release that knows the kind of entry also knows the field."""
+"""For each newer field of `service-intentions`, a kind of configuration entry that shows support for the field.
+
+Each release of Consul that knows this kind also knows the field.
+"""
 _RELEASE_OF_CONDITION: Final = {"JWT": (1, 16), "Contains": (1, 20, 1), "IgnoreCase": (1, 20, 1)}
-"""Release since which all agents enforce a field. Before 1.9, they deny for `Permissions`, because there is no `Action`."""
+"""First release of Consul whose agents all enforce a condition of an intention, by field name.
+
+`Permissions` needs no entry: agents before 1.9 deny such an intention anyway, because it has no `Action`.
+"""
 _REMOTE_FIELDS: Final = frozenset({"Peer", "SamenessGroup"})
 _DERIVED_ID_PREFIX: Final = "00000000-"
 
 
 def find_newer_fields(value: object) -> dict[str, str]:
-    """Return the newer fields that a `service-intentions` entry or a part of it sets, each with the kind that shows support."""
+    """Return the fields that a `service-intentions` entry, or a part of one, sets and that older releases lack.
+
+    Each field is mapped to a kind of configuration entry: a release that knows this kind also knows the field.
+    """
     if isinstance(value, list):
         return {field: kind for item in value for field, kind in find_newer_fields(item).items()}
     if not isinstance(value, dict):
@@ -52,7 +62,11 @@ def find_newer_fields(value: object) -> dict[str, str]:
 
 
 def restrict_entry(entry: Document, kinds: Collection[str]) -> Document | None:
-    """Return a `service-intentions` entry for a release that knows these kinds, or None if no source remains."""
+    """Return a `service-intentions` entry that is safe for a release of Consul that knows only these kinds of entries.
+
+    A source with an unknown condition becomes a denial, and a source with an unknown peer field is left out. Return None if no
+    source remains.
+    """
     sources = []
     for source in entry["Sources"]:
         unknown = {field for field, kind in find_newer_fields([source, {"JWT": entry.get("JWT")}]).items() if kind not in kinds}
@@ -62,7 +76,10 @@ def restrict_entry(entry: Document, kinds: Collection[str]) -> Document | None:
 
 
 def restrict_match(intention: Document, release: tuple[int, ...]) -> Document:
-    """Return an intention with a local source for an agent of this release, which decides about connections with it."""
+    """Return the intention unchanged if a Consul agent of this release enforces all its conditions, else as a denial.
+
+    The intention must have a local source.
+    """
     if all(release >= _RELEASE_OF_CONDITION[field] for field in find_newer_fields(intention)):
         return intention
     return {**intention, "Action": "deny", "Permissions": None, "JWT": None}
@@ -82,7 +99,7 @@ def to_legacy_intention(intention: Document, *, requires_jwt: bool) -> Document:
 
 
 def derive_id(intention: Document) -> str:
-    """Return the ID by which Consul 1.8 knows an intention that has none."""
+    """Derive an ID from the source and destination of an intention that has no ID, because Consul 1.8 requires one."""
     digest = hashlib.sha256(msgspec.msgpack.encode([intention["SourceName"], intention["DestinationName"]])).hexdigest()
     return f"{_DERIVED_ID_PREFIX}{digest[:4]}-{digest[4:8]}-{digest[8:12]}-{digest[12:24]}"
 

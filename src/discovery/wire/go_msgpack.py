@@ -31,7 +31,7 @@ ZeroFactory = Callable[[], Any]
 """Function that returns the value for a missing or nil field."""
 
 FieldConverters = dict[bytes, tuple[str, Converter, bool]]
-"""Attribute, converter, and whether None is allowed, by the encoded name of the field."""
+"""Conversion of a Struct's fields, by encoded field name: attribute name, converter, and whether None is allowed."""
 
 
 class DecodeError(ValueError):
@@ -44,14 +44,15 @@ def encode(value: object) -> bytes:
 
 
 def encode_each(values: Iterable[object]) -> list[bytes]:
-    """Encode values like `encode`, but without sorting their fields as Go does, which almost doubles the time."""
+    """Encode values like `encode`, but do not sort their fields as Go does. Sorting almost doubles the time."""
     return list(map(_unsorted_encoder.encode, values))
 
 
 def encode_in_chunks(value: object, shared: SharedResult | None = None) -> Iterator[bytes]:
     """Encode a value in chunks, so that other tasks can run between them.
 
-    Only a Struct with a long list or with a `shared` field has several chunks. Those of that field are encoded once for all.
+    Only a Struct with a long list or with a `shared` field has several chunks. The chunks of the shared field are encoded only
+    once for all replies that contain it.
     """
     names = (name for name in getattr(value, "__struct_fields__", ()) if _is_long_list(getattr(value, name)))
     name = next(names, None) if shared is None else shared.field
@@ -128,9 +129,10 @@ def decode_each(objects: Sequence[Buffer], value_type: type[T]) -> list[T]:
 
 
 def check_untyped(values: Sequence[object]) -> None:
-    """Raise `DecodeError` if a field without a type has a value that JSON cannot express. All `values` have the same type.
+    """Raise `DecodeError` if an untyped field has a value that JSON cannot express. All `values` have the same type.
 
-    The fast decoder accepts any value there, such as a map with numbers as keys. Once stored, it would fail all replies with it.
+    The fast decoder accepts any value in such a field, for example a map with numbers as keys. Once that value is stored, every
+    JSON response that contains it would fail.
     """
     if values and _has_untyped(cast(Hashable, type(values[0]))):
         try:
@@ -473,7 +475,10 @@ def _make_dict_converter(key_type: inspect.Type, value_type: inspect.Type) -> Co
 
 
 def _make_union_converter(info: inspect.UnionType) -> Converter:
-    """Return the converter of an optional type, which is that of the type itself, because converters never get nil."""
+    """Return the converter for an optional type `X | None`.
+
+    It is the converter of `X`, because converters never get nil.
+    """
     alternatives = [alternative for alternative in info.types if not isinstance(alternative, inspect.NoneType)]
     return _make_converter(alternatives[0]) if len(alternatives) == 1 else _to_untyped
 

@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 MESSAGE_PREFIX: Final = struct.Struct(">?I")
-"""Whether a message is compressed, and its length."""
+"""Layout of the five bytes before each gRPC message: whether the message is compressed, and its length."""
 _UNESCAPED: Final = " !\"'()*,/:;=[]{}"
 """Punctuation that needs no escaping in the text of a status."""
 

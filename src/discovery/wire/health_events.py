@@ -13,14 +13,20 @@ from .protobuf import InvalidMessage, Message, encode_duration, encode_map, enco
 
 SUBSCRIBE_PATH: Final = "/subscribe.StateChangeSubscription/Subscribe"
 NEW_SNAPSHOT_FOLLOWS: Final = encode_message({3: True})
-"""Event that makes a client drop its instances. Clients accept it only as the first one of a call with an index."""
+"""Event that makes a client drop its instances, because a new snapshot follows.
+
+Clients accept it only as the first event of a call that resumes at an index.
+"""
 
 _SERVICE_HEALTH: Final = 1
 _MESH_HEALTH: Final = 2
 
 
 def decode_request(data: bytes) -> ServiceSpecificRequest:
-    """Return the query that a client subscribes to. `min_query_index` is the index that it has. Raises `InvalidMessage`."""
+    """Decode the request with which a client subscribes to a service.
+
+    `min_query_index` of the result is the index up to which the client already has the data. Raises `InvalidMessage`.
+    """
     request = Message(data)
     topic = request.get_integer(1)
     if topic not in (_SERVICE_HEALTH, _MESH_HEALTH):
@@ -52,7 +58,10 @@ def encode_update(instance: records.CheckServiceNode, is_removed: bool) -> bytes
 
 
 def encode_events(index: int, updates: Sequence[bytes], is_snapshot: bool) -> list[bytes]:
-    """Return the events for results of `encode_update`. A change is at most one event, so that clients never see half of it."""
+    """Return the encoded events for `updates`, which are results of `encode_update`.
+
+    All updates of one change go into one event, so that clients never see half of a change.
+    """
     start = encode_message({1: index})
     events = [start + update for update in updates]
     if is_snapshot:

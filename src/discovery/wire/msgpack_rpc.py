@@ -21,11 +21,14 @@ import msgspec
 from . import go_msgpack
 
 FORMAT: Final = 1
-"""Version of the messages. It is Consul's format, so only a request in a later one has the field `Format` in its header."""
+"""Version of the message format.
+
+Version 1 is Consul's format, so only requests of later versions have the field `Format` in their header.
+"""
 
 _MAX_REQUEST_HEADER_BYTES: Final = 1024
 _MAX_CHUNK_BYTES: Final = 1 << 20
-"""Limit for the data of one call of `feed`."""
+"""Maximum size of the data that a caller may pass to one call of `feed`."""
 
 _LONG_BODY_BYTES: Final = 1 << 20
 
@@ -67,7 +70,7 @@ class Message(NamedTuple):
 
     header: bytes
     body: bytes | memoryview
-    """A view if the message is long, because a copy would take long."""
+    """Encoded body. A long body is a `memoryview`, because copying it would take long."""
 
 
 class MalformedStream(ValueError):
@@ -137,7 +140,10 @@ def _encode_method(name: str) -> bytes:
 
 
 def _read_common_header(data: bytes, prefix: bytes) -> tuple[int, str] | None:
-    """Return the sequence number and the method of a header with this prefix. None: it is encoded in another way, or invalid."""
+    """Return the sequence number and the method of a header that starts with `prefix`.
+
+    Return None if the header is encoded in another way, or is invalid.
+    """
     start = len(prefix)
     if not data.startswith(prefix) or len(data) == start:
         return None
@@ -189,7 +195,10 @@ class MessageParser:
         self._header_end: int | None = None
         """Position in the stream after the header of an incomplete message, or None if the header is incomplete too."""
         self._scanner: msgpack.Unpacker | None = None
-        """Finds the end of an incomplete object. There is none between the objects, because it occupies `SCANNER_BYTES`."""
+        """Unpacker that finds the end of an incomplete object.
+
+        It is None between objects, because it occupies `SCANNER_BYTES` of memory.
+        """
         self._scanner_start = 0
         """Position in the stream at which the scanner has started."""
 

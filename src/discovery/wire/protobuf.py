@@ -62,7 +62,7 @@ def encode_struct(values: Mapping[str, Any]) -> bytes:
 
 
 def _encode_value(value: object) -> bytes:
-    """Encode a `google.protobuf.Value`. Its one field is present even if it is zero."""
+    """Encode a `google.protobuf.Value`. The field that holds the value is encoded even if the value is zero."""
     if value is None:
         return bytes((1 << 3, 0))
     if isinstance(value, bool):

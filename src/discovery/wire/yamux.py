@@ -28,7 +28,10 @@ INITIAL_WINDOW: Final = 262_144
 LARGE_WINDOW: Final = 16 << 20
 """Window for trusted peers. It allows about 50 MiB per second at a round trip of 300 ms."""
 ACCEPT_BACKLOG: Final = 256
-"""Default limit for open streams of the peer. Other implementations limit the streams that wait to be accepted."""
+"""Default for the maximum number of open streams that the peer has opened.
+
+Other implementations limit only the streams that wait to be accepted.
+"""
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
@@ -36,11 +39,11 @@ NORMAL, PROTOCOL_ERROR, INTERNAL_ERROR = range(3)
 
 _HEADER: Final = struct.Struct(">BBHII")
 _MAX_DATA_BYTES: Final = 65_536
-"""Size of a data frame. It is limited so that a stream does not block the others for long."""
+"""Maximum size of a data frame, so that one stream does not block the others for long."""
 _MAX_OUTPUT_BYTES: Final = 1 << 20
-"""Approximate size of the output of one call. The caller checks for congestion between the calls."""
+"""Approximate maximum size of one result of `data_to_send`. The caller checks for congestion between the calls."""
 _FRAME_COST: Final = 1024
-"""Number of bytes whose output takes about as long as that of one empty data frame."""
+"""Fixed cost of sending a data frame, expressed as the number of data bytes that take about as long."""
 _ALL_FLAGS: Final = SYN | ACK | FIN | RST
 _MAX_UINT32: Final = 2**32 - 1
 
@@ -101,7 +104,7 @@ class _Stream:
         self.send_window = INITIAL_WINDOW
         self.receive_window = INITIAL_WINDOW
         self.window_size = INITIAL_WINDOW
-        """Value of `receive_window` when all data is consumed and confirmed."""
+        """Full size of the receive window: the value of `receive_window` once all data is consumed and the peer knows that."""
         self.consumed = 0
         """Bytes that the application has consumed since the last window update."""
         self.queue: deque[memoryview] = deque()
@@ -112,7 +115,7 @@ class _Stream:
         self.local_ended = False
         self.remote_ended = False
         self.stale = False
-        """Whether the stream could make no progress at the last call of `reset_stale_streams`, because of the peer."""
+        """Whether the stream was waiting for the peer at the last call of `reset_stale_streams`."""
 
 
 class Session:
@@ -138,7 +141,7 @@ class Session:
         self._partial_header = b""
         self._payload_remaining = 0
         self._payload_stream_id = 0
-        """Stream of the current data frame. 0: unknown stream, discard the data."""
+        """ID of the stream whose data frame is being received. It is 0 for an unknown stream, whose data is discarded."""
         self._payload_has_fin = False
         self._next_ping = 0
         self._received_go_away = False
@@ -200,10 +203,10 @@ class Session:
             self._send_frame(WINDOW_UPDATE, RST, stream_id, 0)
 
     def reset_stale_streams(self) -> list[int]:
-        """Reset the streams that have waited for the peer since the previous call. Call it periodically.
+        """Reset the streams that have been waiting for the peer since the previous call. Call this periodically.
 
-        The peer has not closed its direction although this side has, or it has not extended the window of a stream of its own.
-        Return the streams that this side had not closed.
+        A stream waits for the peer in two cases: this side has closed its direction and the peer has not, or the peer opened the
+        stream and does not extend its window. Return the IDs of the reset streams that this side had not closed.
         """
         reset: list[int] = []
         for stream_id, stream in list(self._streams.items()):

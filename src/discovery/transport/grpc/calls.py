@@ -24,7 +24,7 @@ _OK: Final = Status.OK
 
 Kind: TypeAlias = Literal["unary", "server_stream", "bidi_stream"]
 DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
-"""Function that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
+"""Handler that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
 UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
 ServerStreamHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[None]]
 StreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
@@ -45,7 +45,7 @@ class Metadata:
     """Headers with which Consul's agents make a call a blocking query."""
     is_anonymous: bool = field(init=False)
     size: int = field(init=False, compare=False)
-    """Length of the texts that the client has chosen."""
+    """Total length of the token and the blocking query headers, whose sizes the client controls."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "token", self.token.removeprefix("Bearer "))
@@ -65,7 +65,7 @@ class CallCounts:
     stream_requests: int = 0
     stream_responses: int = 0
     durations: Histogram | None = None
-    """None: calls are not timed."""
+    """Histogram of the calls' durations, or None if they are not measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,21 +102,22 @@ class Router:
 
 
 class Call(ABC):
-    """One call of any kind. After its end, all methods that send do nothing.
+    """One gRPC call, unary or streaming. After the call has ended, all methods that send do nothing.
 
-    The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
+    The handler of a bidirectional stream starts in the next iteration of the event loop. Any other handler starts when the
+    request arrives.
     """
 
     _held_bytes = 0
 
     def __init__(self, route: Route, metadata: Metadata, client: str = "") -> None:
         self.client = client
-        """IP address to which the time of the call is charged."""
+        """IP address of the client, to which the `WorkScheduler` charges the processor time of this call."""
         self.route = route
         self.metadata = metadata
         self.has_ended = False
         self.caller: Any = None
-        """The user, if the owner of the router identifies one before the handler starts."""
+        """Authenticated user, if the feature that owns the router identifies one before the handler starts."""
         self._has_all_requests = False
         self._task: asyncio.Task[None] | None = None
         self._writable: asyncio.Event | None = None
@@ -147,7 +148,10 @@ class Call(ABC):
         self._finish(error.status, str(error))
 
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
-        """Run `work` in a task, and end the call with its result or error. None ends a stream."""
+        """Run `work` in a task, and end the call with its result or error.
+
+        If `work` returns None, the call ends successfully without a further message.
+        """
         if not self.has_ended:
             self._task = start_task(charge(self.client, self.route.path, self._run(work)))
 
@@ -185,14 +189,15 @@ class Call(ABC):
             self._write_message(message)
 
     def hold(self, size: int) -> None:
-        """Declare the bytes that the handler now keeps because of the client's requests. They count in the port's budget.
+        """Declare how many bytes the handler currently keeps in memory because of the client's requests.
 
-        A handler that keeps a request, or anything that grows with its requests, must call this before it waits.
+        These bytes count in the port's memory budget. A handler that keeps a request, or anything that grows with its requests,
+        must call this before it waits.
         """
         self._held_bytes = size
 
     async def drain(self) -> None:
-        """Wait until the call is writable or has ended. If it already is, other tasks do not get to run."""
+        """Wait until the call is writable or has ended. If that is already so, return without letting other tasks run."""
         while not (self.has_ended or self.is_writable):
             self._writable = self._writable or asyncio.Event()
             self._writable.clear()
@@ -206,7 +211,7 @@ class Call(ABC):
     # --- For transports -----------------------------------------------------------------------------------------------
 
     def feed(self, message: bytes) -> None:
-        """Pass on a request. Only a bidirectional stream takes more than one."""
+        """Pass a request message to the handler. Only a bidirectional stream accepts more than one message."""
         if self.has_ended or self._has_all_requests:
             return
         route = self.route

@@ -23,16 +23,29 @@ from .options import GrpcOptions
 
 HANDSHAKE_SECONDS: Final = 20.0
 MAX_OVERHEAD_FRAMES: Final = 10_000
-"""Resets, settings and the like per second. Further input is only delayed, because an honest client may cancel many calls."""
+"""Maximum number of frames per second that advance no call, such as resets and settings.
+
+Further input is delayed and not refused, because an honest client may cancel many calls.
+"""
 _MAX_EARLY_PINGS: Final = 2
 _PING_DELAY_SECONDS: Final = 0.25
-"""Go's client pings after every response unless a ping is outstanding. A prompt reply would double the packets of small calls."""
+"""Delay before the server acknowledges a ping of a busy client.
+
+Go's client pings after every response unless a ping is outstanding, so prompt acknowledgements would double the packets of small
+calls.
+"""
 _MAX_SOCKET_BUFFER_BYTES: Final = 16 * 2**20
-"""Only frames without flow control can reach this limit, because DATA waits while the socket is full."""
+"""Maximum size of a connection's write buffer.
+
+Only frames without flow control can reach this limit, because DATA frames wait while the socket is full.
+"""
 _STREAM_BYTES: Final = 4096
 """Estimated memory of an open call."""
 _TIMER_DELAY_SECONDS: Final = 0.05
-"""Most calls end within this time, so their timeouts are never decoded and need no timer."""
+"""Age at which a call gets the timer for its deadline.
+
+Most calls end sooner, so their timeouts are never decoded and need no timer.
+"""
 _CLOSING_SECONDS: Final = 1.0
 _STREAMS_PER_STEP: Final = 500
 
@@ -50,7 +63,7 @@ class GrpcConnection(asyncio.Protocol):
         self._counted_bytes = 0
         self._are_timers_due = False
         self._held_input: list[bytes] | None = None
-        """Data that arrives although reading is paused, as it can with TLS. None while reading."""
+        """Data that has arrived although reading is paused, which can happen with TLS. None unless reading is paused."""
         self._received_at = self._called_at = self._overhead_since = self._loop.time()
         self._pinged_at = -math.inf
         self._progress_at_ping = 0
@@ -164,7 +177,7 @@ class GrpcConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
-        """Write the output after this iteration, or at once if no open call can add to it."""
+        """Write the output after this event loop iteration, or at once if no open call can add more output."""
         if self._is_flush_due:
             return
         self._is_flush_due = True
@@ -184,7 +197,7 @@ class GrpcConnection(asyncio.Protocol):
             self._check_buffers()
 
     def _check_buffers(self) -> None:
-        """Continue to send what is left, and count it in the memory budget."""
+        """Schedule the sending of the remaining output, and report the connection's memory to the port's budget."""
         sender = self._sender
         if sender.unsent_bytes and sender.can_send_more:
             self._schedule_flush()
@@ -202,7 +215,10 @@ class GrpcConnection(asyncio.Protocol):
     # --- Keepalive ----------------------------------------------------------------------------------------------------
 
     def ping_received(self, payload: bytes) -> None:
-        """Acknowledge a ping. Raises `Http2Error` for too many on an idle connection; busy clients estimate the bandwidth."""
+        """Acknowledge a ping. Raises `Http2Error` if the client pings too often on an idle connection.
+
+        A busy client may ping more often, because it uses pings to estimate the bandwidth.
+        """
         progress = self._sender.data_frames + self._receiver.last_stream_id
         is_idle = progress == self._progress_at_ping
         interval = self._received_at - self._pinged_at

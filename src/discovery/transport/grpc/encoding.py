@@ -32,7 +32,7 @@ class RequestHead:
 def interpret_headers(
     router: Router, options: GrpcOptions, common_name: str, headers: Mapping[bytes, bytes]
 ) -> RequestHead | bytes:
-    """Return what the headers ask for, or the header block of the response that refuses it."""
+    """Return the method and metadata that a request's headers name, or the encoded response headers that refuse it."""
     if not _CONTENT_TYPE.match(headers.get(b"content-type", b"")):
         return _refuse(415, Status.INVALID_ARGUMENT, "expected the content type application/grpc, use HTTP/1.1 for JSON")
     if headers.get(b":method") != b"POST":

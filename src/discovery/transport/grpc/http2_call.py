@@ -20,9 +20,12 @@ from .options import GrpcOptions
 
 _WRITABLE_BYTES: Final = 64 * 1024
 _SMALL_RESPONSE_BYTES: Final = 1024
-"""Size up to which a unary response is never refused, so that a client learns of its successful writes."""
+"""Size up to which a unary response is sent even if the client has too many unread responses.
+
+A client thus always learns that its write has succeeded.
+"""
 _SMALL_METADATA_BYTES: Final = 1024
-"""Size up to which the headers are covered by the estimate for the memory of a call."""
+"""Size up to which a call's headers are not counted separately, because the fixed estimate per call covers them."""
 _QUEUE_ITEM_BYTES: Final = 48
 """Memory of an empty request in the queue of a stream."""
 _MAX_UPLOADS: Final = 16
@@ -42,9 +45,15 @@ class Channel:
     client: str = ""
     unread_bytes: int = 0
     running_bytes: int = 0
-    """Size of the long headers, the long or decompressed requests, and what handlers hold, for the calls in progress."""
+    """Memory that the calls in progress occupy in addition to the fixed estimate per call.
+
+    It consists of long headers, long or decompressed requests, and the bytes that handlers have declared with `hold`.
+    """
     uploads: OrderedDict[GrpcCall, None] = field(default_factory=OrderedDict)
-    """Calls whose current request is larger than a window. Only the first ones may continue, which bounds their memory."""
+    """Calls that are receiving a request larger than the flow control window, oldest first.
+
+    Only the first `_MAX_UPLOADS` calls may receive more data, which limits their memory.
+    """
     new_timeouts: dict[GrpcCall, tuple[float, bytes]] = field(default_factory=dict)
     """Start time and encoded timeout of the calls that have no timer yet."""
 
@@ -52,13 +61,13 @@ class Channel:
 class GrpcCall(Call):
     # Defaults in the class cost nothing for the small unary calls, which never use them.
     _missing_bytes = 0
-    """What `_partial` lacks, as far as the length of its message is known."""
+    """Number of bytes that the incomplete request message still lacks, once its length is known."""
     _queued_bytes = 0
     """Size of the complete requests that the handler has not taken."""
     _counted_bytes = 0
-    """Share of this call in `Channel.unread_bytes`."""
+    """Number of bytes that this call contributes to `Channel.unread_bytes`."""
     _running_bytes = 0
-    """Share of this call in `Channel.running_bytes`."""
+    """Number of bytes that this call contributes to `Channel.running_bytes`."""
 
     def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
         self._channel = channel

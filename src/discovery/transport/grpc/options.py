@@ -8,7 +8,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 
 class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The defaults are those of the agent's own gRPC ports."""
+    """Settings of one gRPC port. The defaults are those of the agent's own gRPC ports."""
 
     name: str = "gRPC"
     """Name of the port in log lines."""
@@ -16,22 +16,31 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
     quota_setting: str = "limits.grpc_max_conns_per_client"
     """Configuration key that the log names when a client has too many connections."""
     stop_text: str = "the agent stops"
-    """Error of the streams that a shutdown ends."""
+    """Error text with which streaming calls end when the port shuts down."""
     token_headers: tuple[bytes, ...] = (b"x-consul-token",)
     """Headers with the caller's token. The first one with a value counts."""
     reads_common_name: bool = False
     """Whether the certificate of a client identifies it."""
     max_calls: int = 100
-    """Open calls of one connection."""
+    """Maximum number of open calls on one connection."""
     max_message_bytes: int = 2 * 2**20
     max_unread_bytes: int = 2 * 2**20
-    """Requests of one connection that no handler has taken. Beyond it, the calls that add to them fail."""
+    """Maximum size of one connection's requests that no handler has taken yet. A call that exceeds it fails."""
     max_unsent_bytes: int = 32 * 2**20
-    """The same for responses that the client has not read."""
+    """Maximum size of one connection's responses that the client has not read yet.
+
+    Above it, calls that would add more data fail.
+    """
     budget_bytes: int = 64 * 2**20
-    """Calls, requests, socket buffers and what handlers hold. Beyond it, the connection with the largest share is closed."""
+    """Maximum memory for all connections of the port: calls, requests, socket buffers and data that handlers keep.
+
+    Above it, the connection that uses the most is closed.
+    """
     response_weight: float = 0.25
-    """Part of the queued responses that counts in `budget_bytes`. After a change, many clients get one at the same moment."""
+    """Fraction of the queued responses' size that counts in `budget_bytes`.
+
+    They count only in part, because one change can cause responses to many clients at the same moment.
+    """
     idle_timeout: float = 60.0
     """Time after which a connection without a new call or an open stream is closed. 0: never."""
     keepalive_min_time: float = 0.0

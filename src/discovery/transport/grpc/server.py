@@ -24,7 +24,10 @@ _OPTIONS: Final = GrpcOptions()
 
 
 class GrpcServer:
-    """The agent's gRPC ports, with the health service and as many connections as `quota` allows. `handlers` are by path."""
+    """The agent's gRPC ports.
+
+    They serve the health service, and `handlers` by gRPC path. `quota` limits the connections.
+    """
 
     def __init__(self, quota: ClientQuota, handlers: Mapping[str, StreamHandler]) -> None:
         router = Router()
@@ -47,7 +50,7 @@ class GrpcServer:
 @runtime_checkable
 class _Graceful(Protocol):
     def shut_down(self) -> None:
-        """End the streams, and close the connection after the other calls."""
+        """End the streaming calls, and close the connection when the other calls have finished."""
 
 
 class Connections:

@@ -1,4 +1,7 @@
-"""gRPC on the server port, behind its type byte. The listener of the port checks TLS and limits the connections."""
+"""gRPC on the server port, for connections with the type byte `GRPC`.
+
+The port's listener checks TLS and limits the connections.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def report_errors() -> Iterator[None]:
 
 
 class AgentConnections:
-    """gRPC connections of other agents. `accept` creates the protocol of one."""
+    """gRPC connections from other agents. `accept` creates the protocol for a new connection."""
 
     def __init__(self, router: Router) -> None:
         self._router = router

@@ -1,4 +1,7 @@
-"""One gRPC call to the server port of a Consul server, on a connection of its own. `h2` is slow to import, so load this late."""
+"""One gRPC call to the server port of a Consul server, on a separate connection.
+
+Import this module only when it is needed, because the library `h2` is slow to import.
+"""
 
 from typing import Final
 from urllib.parse import unquote
@@ -19,7 +22,7 @@ _MAX_REQUEST_BYTES: Final = 8192
 
 
 class _Call(Connection):
-    """Connection with one call. It never extends its window, which limits the size of the response."""
+    """Connection for one gRPC call. It never extends the flow control window, so the window limits the response's size."""
 
     def __init__(self) -> None:
         super().__init__()

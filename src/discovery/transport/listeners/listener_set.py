@@ -67,7 +67,7 @@ def _parse_id(text: str, look_up: Callable[[str], int]) -> int:
 
 
 class ListenerSet:
-    """Open listeners. `tls_name` names those with TLS in the log, such as `HTTPS`."""
+    """Open listeners of one interface. `tls_name`, such as `HTTPS`, is the name of its TLS listeners in the log."""
 
     def __init__(self, tls_name: str) -> None:
         self._tls_name = tls_name
@@ -81,9 +81,10 @@ class ListenerSet:
         return [(name[0], name[1]) for name in names if isinstance(name, tuple)]
 
     async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory, quota: ClientQuota) -> None:
-        """Open further listeners. If one fails, close all and raise its `OSError`.
+        """Open further listeners. If one fails, close all listeners and raise its `OSError`.
 
-        The protocols count their connections in `quota`. An address may have as many unfinished TLS handshakes in addition.
+        The protocols count their connections in `quota`. In addition to its connections, an IP address may have the same number
+        of unfinished TLS handshakes.
         """
         try:
             for listener in listeners:

@@ -18,6 +18,9 @@ class Listener(msgspec.Struct, frozen=True, kw_only=True):
     """Name or number of the group of the socket file. Empty: the group of the process."""
     unix_mode: int | None = None
     tls_context: Callable[[], ssl.SSLContext | None] | None = None
-    """Returns the context for the next connection, or None without a certificate. Then every connection fails."""
+    """Function that returns the TLS context for the next connection.
+
+    It returns None if there is no certificate, and the connection then fails.
+    """
     handshake_timeout: float = 5.0
     """Time in seconds that a client has for the TLS handshake."""

@@ -25,11 +25,11 @@ class FrameConnection(Connection, ABC):
         super().__init__(write_timeout)
         self._max_frame = max_first_frame
         self._partial = bytearray()
-        """Start of a frame that is not complete."""
+        """Received part of an incomplete frame."""
 
     @abstractmethod
     def frames_received(self, frames: list[bytes]) -> None:
-        """Handle all frames that one read has completed."""
+        """Handle the frames that one read from the socket has completed."""
 
     def send_frames(self, frames: list[bytes]) -> None:
         """Write frames with one system call, without copying them if the event loop supports it."""

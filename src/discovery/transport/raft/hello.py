@@ -12,7 +12,9 @@ FORMAT: Final = 1
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """Identity of the server that opens a connection. `snapshot`: a snapshot follows, not messages.
+    """First frame of a Raft connection, which identifies the server that opens it.
+
+    If `snapshot` is true, a snapshot follows instead of Raft messages.
 
     Servers ignore fields that they do not know, and accept a `Hello` without the fields that have a default.
     """
@@ -28,14 +30,18 @@ class Hello(msgspec.Struct, frozen=True):
     """Text that the receiver must send back as `proof` to show that it receives data at its known address."""
     proof: str = ""
     receiver: str | None = None
-    """Raft node for which the connection is meant, in a process with several. Empty: that of the server itself.
+    """Raft node for which the connection is meant, if the process has several. It is empty for the server's main node.
 
-    Releases before 0.3.0 send none, and are refused: as leaders, they would not rebuild a server that has lost its log.
+    Releases before 0.3.0 do not send this field. They are refused, because as leaders they would not rebuild a server that has
+    lost its log.
     """
 
 
 class PeerRefused(Exception):
-    """Reason to close a Raft connection. `setting` is the option that decides, or empty. `values` are more fields for the log."""
+    """Reason to close a Raft connection.
+
+    `setting` is the responsible configuration option, or empty. `values` are further fields for the log.
+    """
 
     def __init__(self, reason: str, setting: str = "", values: Mapping[str, object] | None = None) -> None:
         super().__init__(reason)

@@ -34,14 +34,17 @@ log = logging.getLogger(__name__)
 _MAX_HELLO_BYTES: Final = 4096
 _MIN_BACK_OFF_SECONDS: Final = 0.05
 _STABLE_SECONDS: Final = 5.0
-"""Age from which the loss of a connection counts as the first failure, not as one more."""
+"""Minimum age at which a connection counts as stable.
+
+If a stable connection is lost, the count of failures in a row, which lengthens the pause before reconnecting, starts again.
+"""
 
 
 CheckHello = Callable[[Hello, str], None]
-"""Checks the `Hello` of a peer and the host it comes from. Raises `PeerRefused`."""
+"""Function that checks a peer's `Hello` and the host that it comes from. It raises `PeerRefused`."""
 
 OnMessages = Callable[[ServerId, list[bytes]], None]
-"""Receives the server ID of a peer, and all messages that one read has completed. Raises `PeerRefused`."""
+"""Function that gets a peer's server ID and the messages from one read of its socket. It raises `PeerRefused`."""
 
 
 class RaftPeers:
@@ -287,7 +290,7 @@ class InboundConnection(FrameConnection):
         self._refusals = refusals
         self._hello_timer = asyncio.get_running_loop().call_later(hello_timeout, self._on_hello_timeout, hello_timeout)
         self._handle_frames: Callable[[list[bytes]], None] | None = None
-        """Function for the frames after the `Hello`, which selects it."""
+        """Function that handles the frames after the `Hello`, as messages or as a snapshot. None before the `Hello`."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._hello_timer.cancel()

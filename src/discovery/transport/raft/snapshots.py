@@ -33,7 +33,7 @@ _CHECKED_HEADER: Final = struct.Struct(">BQI")
 _OFFSET: Final = struct.Struct(">Q")
 _MAX_CHUNK_BYTES: Final = 1 << 20
 _MAX_QUEUED_BYTES: Final = 4 << 20
-"""Received bytes that may wait until they are stored."""
+"""Maximum number of received bytes that wait to be stored."""
 _IDLE_TIMEOUT_SECONDS: Final = 120.0
 """Time after which the receiver closes the connection if the sender sends no frame."""
 
@@ -43,7 +43,10 @@ class SnapshotRefused(Exception):
 
 
 class SnapshotSink(Protocol):
-    """Destination of an incoming snapshot. All exceptions refuse the snapshot, with their text as the reason."""
+    """Destination of an incoming snapshot.
+
+    If a method raises an exception, the snapshot is refused, with the exception's text as the reason.
+    """
 
     @property
     def offset(self) -> int:
@@ -67,13 +70,16 @@ ReceiveSnapshot = Callable[[str, bytes], SnapshotSink]
 
 
 class OutboundSnapshot(FrameConnection):
-    """Connection that sends a snapshot. `timeout` is the time in seconds for which the transfer may stand still."""
+    """Connection that sends a snapshot. `timeout` is the maximum time in seconds without progress."""
 
     def __init__(self, timeout: float) -> None:
         super().__init__(write_timeout=timeout)
         self._timeout = timeout
         self._expected: deque[int | None] = deque()
-        """Offsets that the acknowledgements of the sent frames must have. None: any, for the offer."""
+        """Offset that the receiver must acknowledge for each sent frame.
+
+        It is None for the offer, to which the receiver may reply with any offset.
+        """
         self._acknowledged = 0
         self._error: Exception | None = None
         self._progress = asyncio.Event()
@@ -153,7 +159,11 @@ class InboundSnapshot:
         self._idle_timer = self._start_idle_timer()
 
     def handle_frames(self, frames: list[bytes]) -> None:
-        """Queue frames. Those after a refusal are dropped: to close a connection with unread data would discard the reason."""
+        """Queue received frames.
+
+        After a refusal, frames are still read but dropped, because closing a connection with unread data could keep the reason
+        from reaching the sender.
+        """
         if self._is_refused:
             return
         self._frames += frames

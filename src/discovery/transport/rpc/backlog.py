@@ -1,8 +1,18 @@
-"""Replies of one RPC connection that the client has not read yet.
+"""Flow control for the replies of one RPC connection that the client has not read yet, its *backlog*.
 
-A client can request long replies on thousands of streams and read none of them. So a reply is encoded only as fast as the client
-reads, and the rows that wait for this count as memory of the connection (`RpcBuffers`). The large reply of a query also needs
-memory in the limit of the whole agent (`tasks/response_memory.py`).
+The problem: a client can request long replies on thousands of streams and read none of them. If the server encoded each reply at
+once, it would run out of memory. A reply that is not encoded yet is much smaller, because its *rows*, the items of its lists and
+maps, share most of their data with the store.
+
+The rule: a reply is encoded only as fast as the client reads. While the client is behind, the waiting rows also count as memory
+of the connection (`RpcBuffers`).
+
+1. A client requests a large catalog on 1,000 streams, and stops reading.
+2. The server encodes replies until `_MAX_UNSENT_BYTES` are unsent. The other replies wait without being encoded.
+3. When the waiting replies reach `_MAX_WAITING_BYTES`, the server stops reading long lists from the store for this connection.
+4. The client reads again, and the server resumes the waiting calls one at a time.
+
+The large reply of a query also counts in the limit for all responses of the agent (`tasks/response_memory.py`).
 """
 
 import asyncio
@@ -27,25 +37,35 @@ from .long_messages import encode_in_parts
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 _MAX_UNSENT_BYTES: Final = 4 << 20
-"""Size of the encoded replies from which further ones are not encoded yet."""
+"""Size of a connection's encoded but unsent replies at which the encoding of further replies pauses."""
 _MAX_WAITING_BYTES: Final = 16 << 20
-"""Size of the replies that wait to be encoded from which no further long list is read from the store."""
+"""Maximum estimated size of a connection's replies that wait to be encoded.
+
+At this size, further calls of the connection wait before they read a long list from the store.
+"""
 _ROW_BYTES: Final = 32
 """Estimated memory for one row of a reply that is not encoded yet. The row shares most of its data with the store."""
 _SHORT_REPLY_BYTES: Final = 64 * _ROW_BYTES
 _MAX_LONG_REPLIES: Final = 8
-"""Number of longer replies whose parts alternate, of those outside that limit. The client stores them until they are complete."""
+"""Maximum number of long replies that one connection sends at the same time.
+
+The client must store the parts of each reply until it is complete. Replies that are subject to the agent's limit for response
+memory do not count here.
+"""
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
-"""Limit for the estimate of one reply, so that a client can read any single one."""
+"""Maximum memory that is counted for one reply, so that no single reply gets its connection closed."""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
-"""Backlog of the connection whose call is being executed. None: the request is from this agent."""
+"""Backlog of the connection whose call is being executed, or None if the request is from this agent."""
 
 
 class Backlog:
-    """Unread replies of `connection`. `get_unsent_bytes` returns the size of those that are encoded."""
+    """Replies that the client of `connection` has not read yet.
+
+    `get_unsent_bytes` returns the size of the replies that are encoded but not sent.
+    """
 
     def __init__(self, connection: Connection, buffers: RpcBuffers, get_unsent_bytes: Callable[[], int]) -> None:
         self._connection: Connection | None = connection
@@ -54,27 +74,30 @@ class Backlog:
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_bytes = 0
         self._forwarded_bytes: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        """Memory of the replies of other servers, by the task that will encode them."""
+        """Estimated memory of each reply that came from another server, by the task that will encode the reply."""
         self._shared: WeakKeyDictionary[Any, tuple[object, SharedResult]] = WeakKeyDictionary()
-        """Replies with a shared result, by the task that will encode them."""
+        """Replies whose result is shared with identical calls, by the task that will encode the reply."""
         self._long_replies = asyncio.Semaphore(_MAX_LONG_REPLIES)
         self.large_updates = asyncio.Semaphore(2)
-        """Limit for the large updates of subscriptions that are sent at one time."""
+        """Semaphore that limits how many large subscription updates this connection sends at the same time."""
         self._is_resuming = False
         self._progress_at = 0.0
-        """Time at which the first call in `_waiting` has become the first, or the client has read another `LARGE_BYTES`."""
+        """Time of the last progress: a call became the first in `_waiting`, or the client read another `LARGE_BYTES`."""
         self._most_unsent_bytes = 0
-        """Largest size of the encoded replies since the client has last read that much."""
+        """Highest number of unsent bytes since the client last read `LARGE_BYTES`. Progress is measured against it."""
         self.accepts_long_reply = asyncio.Event()
-        """Set while few rows wait to be encoded."""
+        """Event that is set while the replies that wait to be encoded are smaller than `_MAX_WAITING_BYTES`."""
         self.accepts_long_reply.set()
 
     def count_forwarded(self, encoded_bytes: int) -> None:
-        """Record that the reply to the present call is from another server, so that it shares no data with the store."""
+        """Record the size of the current call's reply, which came from another server.
+
+        Such a reply shares no data with the store, so its memory is estimated from `encoded_bytes` and not from its rows.
+        """
         self._forwarded_bytes[asyncio.current_task()] = encoded_bytes * _DECODED_FACTOR
 
     def set_shared(self, reply: object, shared: SharedResult) -> None:
-        """Record that the reply to the present call has the same result as those to identical calls."""
+        """Record that the current call's reply shares its result with identical calls, so that it is encoded only once."""
         self._shared[asyncio.current_task()] = reply, shared
 
     def take_shared(self, reply: object) -> SharedResult | None:
@@ -128,7 +151,7 @@ class Backlog:
             await self._wait_for_space()
 
     def on_progress(self) -> None:
-        """Resume the next call if the client has read enough. The others follow after its reply is queued."""
+        """Resume the first waiting call if the client has read enough. Further calls follow in later loop iterations."""
         self._report_size()
         if self._waiting:
             self._record_reading()
@@ -136,7 +159,10 @@ class Backlog:
             self._resume_next()
 
     def _record_reading(self) -> None:
-        """Record that the client reads. One part may be so large that a slow network needs many seconds for it."""
+        """Record progress each time the client has read another `LARGE_BYTES`.
+
+        Counting whole parts of a reply would not do: a slow network may need many seconds for one large part.
+        """
         unsent_bytes = self._get_unsent_bytes()
         if unsent_bytes <= self._most_unsent_bytes - LARGE_BYTES:
             self._progress_at, self._most_unsent_bytes = runtime.monotonic(), unsent_bytes
@@ -144,7 +170,10 @@ class Backlog:
             self._most_unsent_bytes = max(self._most_unsent_bytes, unsent_bytes)
 
     def _on_stall(self) -> None:
-        """Close the connection if its client reads nothing. A reply may also stall because it waits behind others."""
+        """Close the connection if a reply has stalled because the client reads nothing.
+
+        The connection stays open if the reply only waits behind other replies that the client is reading.
+        """
         is_stalled = self._waiting and runtime.monotonic() - self._progress_at >= response_memory.STALL_SECONDS / 2
         if is_stalled and self._connection is not None and not self._connection.closing:
             _limited_log.warning(
@@ -158,7 +187,7 @@ class Backlog:
         if self._connection is not None:
             self._buffers.set_replies(self._connection, 0)
             self._connection = None
-            # The function refers to the connection too.
+            # This function also refers to the connection, and would keep it in memory.
             self._get_unsent_bytes = lambda: 0
 
     def _add_waiting(self, change: int) -> None:
@@ -173,7 +202,10 @@ class Backlog:
             self.accepts_long_reply.clear()
 
     def _report_size(self) -> None:
-        """Record the memory of the replies. Waiting rows count only while the client is behind, and not the server."""
+        """Report the memory of this connection's replies to `RpcBuffers`.
+
+        Replies that are not encoded yet count only if they wait for the client to read, and not if they wait for a busy server.
+        """
         if self._connection is not None:
             waiting_bytes = 0 if self._has_space() else self._waiting_bytes
             self._buffers.set_replies(self._connection, self._get_unsent_bytes() + waiting_bytes)
@@ -199,7 +231,7 @@ class Backlog:
             await resumed
 
     def _resume_next(self) -> None:
-        """Resume one call in each event loop iteration, while there is space."""
+        """Resume one waiting call in each event loop iteration, while less than `_MAX_UNSENT_BYTES` is unsent."""
         while self._waiting and self._waiting[0].done():
             self._waiting.popleft()
         self._is_resuming = bool(self._waiting) and self._has_space()

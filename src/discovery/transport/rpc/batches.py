@@ -1,12 +1,25 @@
-"""Batches: requests that wait at the same moment travel to a server in one RPC call.
+"""Batches: several requests that are sent to a server in one RPC call.
 
-A call costs both agents several times as much as the request in it. A batch is sent as soon as an event loop iteration adds no
-request to it, however few it has. The server executes each like a call of its own, with its own token, limits, reply and error.
+The problem: an RPC call costs both agents several times as much as the small request in it. That limits the throughput of an
+agent that forwards many writes or reads of keys.
 
-Reads of keys share a batch only if they ask for the same consistency, so that they wait for the same things. A read that would
-delay the others or make the reply too long gets the outcome `SendAlone`.
+The rule: requests for the same server and method that wait at the same moment share one call of `Internal.Batch`. The batch is
+sent as soon as an event loop iteration adds no request to it, however few requests it has. A batch is not a transaction: the
+server executes each request like a separate call, with its own token, limits and *outcome*, which is its reply or its error.
 
-Consul's servers do not know the method for batches. After they have refused it, they get single calls.
+1. Three HTTP clients each write a key through the same agent, at the same moment. The first write opens a batch, and the other
+   two join it.
+2. The next event loop iteration adds no write, so the agent sends the batch.
+3. The server executes the three writes concurrently. The token of the second write lacks the permission.
+4. One reply contains the three outcomes. The first and third clients get a success, and the second gets its error.
+
+It would be simpler to collect requests for a fixed time. But then every request would be delayed, even on an idle agent.
+
+Reads of keys share a batch only if they ask for the same consistency, so that a stale read never waits for a consistent one. A
+read that would delay the others or make the reply too long gets the outcome `SendAlone`, and the agent repeats it in a separate
+call.
+
+Consul's servers do not know `Internal.Batch`. A server that has refused it gets separate calls for the next ten minutes.
 """
 
 import asyncio
@@ -34,15 +47,21 @@ log = logging.getLogger(__name__)
 
 MAX_WRITES: Final = 128
 MAX_BYTES: Final = 64 * 1024
-"""Limits for one batch, which a server starts without a pause. A larger write travels alone."""
+"""Maximum number and total size of the requests in one batch, because a server starts them all without a pause.
+
+A larger write is sent in a separate call.
+"""
 MAX_VALUE_BYTES: Final = 1 << 20
-"""Limit for the values in the reply to one batch of reads."""
+"""Maximum total size of the KV values in the reply to one batch of reads."""
 _UNCOUNTED_BYTES: Final = 4096
 """Size up to which the memory of a reply is not counted, so that usual calls cost nothing."""
 _MAX_BATCHES_PER_CLIENT: Final = 256
-"""Number of batches from one address that a server executes at the same time."""
+"""Maximum number of batches from one IP address that a server executes at the same time."""
 _REFUSAL_SECONDS: Final = 600.0
-"""Time for which a server that does not know batches gets none. It may be replaced or upgraded."""
+"""Time for which a server gets separate calls after it has refused a batch.
+
+Afterwards it gets batches again, because it may have been replaced or upgraded.
+"""
 
 DispatchMany = Callable[[Method[Any, Any], Sequence[Any]], Awaitable[Sequence[object]]]
 """Function that executes requests for one method concurrently. It returns the outcome of each: its reply or its exception."""
@@ -56,9 +75,10 @@ class BatchRequest(Record, frozen=True):
 
 
 class BatchReply(Record, frozen=True):
-    """Encoded reply to each request, and the text of its error. One of the two is empty.
+    """Reply to a batch: for each request, either the encoded reply in `bodies` or the error text in `errors`.
 
-    `statuses` and `kinds` have those fields of `ReplyHeader` for each request, or are None if all have succeeded.
+    `statuses` and `kinds` contain the HTTP status and the error kind of each request, as in `ReplyHeader`. They are None if all
+    requests have succeeded.
     """
 
     bodies: list[bytes] = always(new_list)
@@ -82,7 +102,10 @@ def _count_value_bytes(outcome: object) -> int:
 
 
 def _count_as_unread(size: int) -> None:
-    """Count the copies of values in the reply to the present call as memory of its connection, until the client reads them."""
+    """Count `size` bytes of KV values in the current call's reply as memory of the caller's connection.
+
+    The bytes count until the client has read the reply. Small sizes are ignored.
+    """
     if size > _UNCOUNTED_BYTES and (backlog := caller_backlog.get()) is not None:
         backlog.count_forwarded(size)
 
@@ -111,11 +134,11 @@ class BatchClient:
         self._pool = pool
         self._timeout = timeout
         self._open: dict[_BatchKey, _Batch] = {}
-        """Batches that take further requests."""
+        """Batches that have not been sent yet, so that further requests can join them."""
         self._refused_until: dict[str, float] = {}
-        """Times by address."""
+        """Time until which a server that has refused a batch gets separate calls, by address."""
         self._is_reading = False
-        """Whether a read that has not waited for a batch is in progress."""
+        """Whether a single read is in progress that was sent at once, without a batch. Further reads then go in batches."""
         self._tasks = BackgroundTasks()
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
@@ -182,7 +205,10 @@ class BatchClient:
         return list(await asyncio.gather(*calls, return_exceptions=True))
 
     async def _send_together(self, address: str, method: Method[Any, Any], bodies: list[bytes]) -> Sequence[object] | None:
-        """Return the outcome of each request. None: the server has executed nothing, and needs single calls."""
+        """Send the requests as one batch, and return the outcome of each.
+
+        Return None if the server has executed none of them and needs a separate call for each.
+        """
         now = asyncio.get_running_loop().time()
         if now < self._refused_until.get(address, now):
             return None
@@ -231,14 +257,17 @@ def _convert_error(error: RpcError, method: Method[Any, Any]) -> Exception:
 
 
 class BatchServer:
-    """Adds batches, which `dispatch_many` executes, to the methods of `dispatch`."""
+    """Server side of batches. It passes the requests of a batch to `dispatch_many`, and other calls to `dispatch`."""
 
     def __init__(self, methods: Mapping[str, Method[Any, Any]], dispatch: Dispatch, dispatch_many: DispatchMany) -> None:
         self._methods = methods
         self._dispatch = dispatch
         self._dispatch_many = dispatch_many
         self._decoding = asyncio.Lock()
-        """Batches are decoded one after the other, so that one event loop iteration contains one step at most."""
+        """Lock that lets only one batch be decoded in steps at a time.
+
+        An event loop iteration thus contains at most one such step.
+        """
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def dispatch(self, method: Method[Any, Any], request: Any) -> object:
@@ -276,7 +305,7 @@ class BatchServer:
 
 
 def _limit_values(outcomes: Sequence[object]) -> Sequence[object]:
-    """Replace the replies with the longest values by `SendAlone`, until the others are within the limit."""
+    """Replace the replies with the longest values by `SendAlone`, until the other values fit into `MAX_VALUE_BYTES`."""
     sizes = list(map(_count_value_bytes, outcomes))
     if (total := sum(sizes)) > MAX_VALUE_BYTES:
         outcomes, positions = list(outcomes), sorted(range(len(sizes)), key=sizes.__getitem__)

@@ -29,10 +29,12 @@ class _Usage:
 
 
 class RpcBuffers:
-    """Sizes of the buffers of all connections. A connection whose requests exceed their limit is closed, unless it is a server's.
+    """Memory limits for the buffered requests and replies of all RPC connections.
 
-    If all connections together exceed the total limit, the client (IP address) with the largest buffers loses its largest
-    connection. A client with many connections could otherwise make the server close those of others.
+    A connection whose requests exceed `max_connection` bytes is closed, unless it comes from a server. If all connections
+    together exceed `max_total` bytes, the client (IP address) that uses the most memory loses its largest connection. If the
+    largest connection of any client were chosen, a client with many small connections could make the server close those of other
+    clients.
     """
 
     def __init__(
@@ -51,7 +53,10 @@ class RpcBuffers:
         """Sizes of the buffers by client."""
         self.total = 0
         self._next_check = max_total
-        """Total from which to search for a connection to close. It increases after a search without result, to save time."""
+        """Total size above which the next search for a connection to close starts.
+
+        It increases after a search without result, to save time.
+        """
 
     def add_requests(self, connection: Connection, change: int) -> None:
         """Record that the unfinished requests of a connection need more memory, or less if `change` is negative."""

@@ -1,8 +1,11 @@
 """RPC client: a pool with one multiplexed connection for each server.
 
-A stream carries one call at a time. After a successful call it is idle and can carry the next one. After an error it is closed,
-as in Consul's pool. Concurrent callers share one attempt to connect to a server. It continues without callers, because the next
-one may need it, but only until another server has accepted a connection: a handshake is expensive for a busy server.
+A stream of the connection carries one call at a time. After a successful call, the stream is idle and can carry the next call.
+After an error, the stream is closed, as in Consul's pool.
+
+Concurrent callers share one attempt to connect to a server. The attempt continues even if all its callers have timed out, because
+the next caller may need the connection. But an attempt without callers is cancelled once another server has accepted a
+connection, because a handshake is expensive for a busy server.
 """
 
 import asyncio
@@ -38,12 +41,15 @@ from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
 log = logging.getLogger(__name__)
 
 MAX_REPLY_BYTES: Final = 256 << 20
-"""Limit for one reply, which may contain the whole catalog or all keys."""
+"""Maximum size of one reply, which may contain the whole catalog or all keys."""
 
 _SHORT_REPLY_BYTES: Final = 4096
 """Size up to which the memory of a forwarded reply is not counted, so that usual calls cost nothing."""
 _OWN_METHOD: Final = "Internal.Batch"
-"""Method that all our releases have, and Consul has not. They refuse an empty request without asking the leader."""
+"""Method that all our releases have and Consul lacks, so that a call shows whether a server is Consul.
+
+Our servers refuse an empty request for it without asking the leader.
+"""
 _MAX_IDLE_STREAMS: Final = 32
 _REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
 _MAX_IDLE_SECONDS: Final = 120.0
@@ -51,9 +57,10 @@ _MAX_IDLE_SECONDS: Final = 120.0
 
 
 class RpcError(Exception):
-    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0.
+    """Error that a server returned for a call.
 
-    `sent_kind` is the name of its kind in the reply. Consul and release 0.3.0 send none.
+    `status` is the error's HTTP status if `is_client_status` accepts it, and otherwise 0. `sent_kind` is the name of the
+    `ErrorKind` in the reply. It is empty in replies of Consul and of release 0.3.0.
     """
 
     def __init__(self, text: str, status: int = 0, sent_kind: str = "") -> None:
@@ -64,14 +71,17 @@ class RpcError(Exception):
         self.kind = read_kind(sent_kind, text, status)
 
     def copy(self) -> "RpcError":
-        """Return an equal error without a traceback, which would refer to the object that stores the error."""
+        """Return a copy of the error without the traceback.
+
+        A stored error with a traceback would form a reference cycle with the object that stores it.
+        """
         return RpcError(self.text, self.status, self.sent_kind)
 
 
 class NoReply(Exception):
     """Failure to get a reply from a server: it is unreachable, the connection was lost, or the call timed out.
 
-    `sent`: the server may have executed the call.
+    If `sent` is true, the server may have executed the call.
     """
 
     def __init__(self, address: str, sent: bool, reason: str) -> None:
@@ -114,13 +124,17 @@ class RpcPool:
         self._dials: dict[str, _Dial] = {}
         """Attempts to connect, by address."""
         self._large_queries: Counter[tuple[str, bytes]] = Counter()
-        """Methods and requests that wait for memory. An equal one waits at once, so that the server executes it only once."""
+        """Number of calls that wait for memory for a large reply, by method and encoded request.
+
+        An identical new call waits for memory before it is sent. Otherwise the server would execute it, only to have it cancelled
+        and repeated.
+        """
         self._sequence_numbers = itertools.count(1)
         self._closed = False
         self.writes: Counter[str] = Counter()
         """Number of writes and batches in progress, by address."""
         self.on_write: Callable[[str], None] = lambda address: None
-        """Called when one of them begins (`silent_servers`)."""
+        """Function that is called with the server's address whenever a write or a batch begins (see `silent_servers`)."""
         self.tasks = BackgroundTasks()
         """Tasks that end with the pool."""
 
@@ -147,9 +161,10 @@ class RpcPool:
         return reply
 
     async def _query(self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None) -> Reply:
-        """Call a read. If a large reply exceeds the limit for responses, cancel the call, and repeat it later.
+        """Send a read. If the agent has no memory for its large reply, cancel the call, and repeat it when there is memory.
 
-        To stop reading the stream instead would fill the server's buffer for this connection, and delay all other replies.
+        If this agent only stopped reading the stream, the reply would fill the server's buffer for this connection, and delay all
+        other replies.
         """
         share, body = response_share.get(), go_msgpack.encode(request)
         if is_blocking(request):
@@ -161,7 +176,7 @@ class RpcPool:
                 return await self.call_encoded(address, method, body, timeout, share)
             await self._wait_for_memory(share, (method, body))
             if is_blocking(request):
-                # The wait is over, also if the data has not changed.
+                # The wait is over, even if the data has not changed.
                 body = go_msgpack.encode(msgspec.structs.replace(request, max_query_time=1))
 
     async def _wait_for_memory(self, share: Share, query: tuple[str, bytes]) -> None:
@@ -213,12 +228,15 @@ class RpcPool:
         return self._connections.get(address) or await self._connect(address)
 
     def count_received_bytes(self, address: str) -> int:
-        """Return how much the connection to a server has received, or -1 if there is none."""
+        """Return the number of bytes received on the connection to a server, or -1 if there is no connection."""
         connection = self._connections.get(address)
         return -1 if connection is None else connection.received_bytes
 
     async def _is_consul(self, connection: "ServerConnection") -> bool:
-        """Return whether the server is Consul. Ask once for each connection, because another program may take the address."""
+        """Return whether the server is Consul.
+
+        Each new connection is tested again, because a different program may have taken over the address.
+        """
         async with connection.identifying:
             if connection.is_consul is None:
                 try:
@@ -249,7 +267,10 @@ class RpcPool:
             raise RpcError(error.text, error.status, error.kind) from None
 
     async def _transfer_consul_leader(self, address: str, method: Method[Request, Reply], body: bytes) -> Reply:
-        """Transfer the leadership in the datacenter of this server. Consul's request cannot name another one."""
+        """Transfer the leadership of a Consul cluster, with a gRPC call to one of its servers.
+
+        This affects that server's own datacenter, because Consul's request cannot name a datacenter.
+        """
         request = go_msgpack.decode(body, OPERATOR_TRANSFER_LEADER.request_type)
         call_once = (await load_module("discovery.transport.grpc.single_call")).call_once
         message = protobuf.encode_message({1: request.id})
@@ -349,11 +370,14 @@ class _Stream:
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
         self.share: Share | None = None
         self.query: tuple[str, bytes] | None = None
-        """Method and request of the current call, if it has a share."""
+        """Method and encoded request of the current call, if its reply counts in the agent's limit for response memory."""
 
 
 class ReplyReader(Generic[Reply]):
-    """Replies of a call that has many. The server may send more only as they are read. `close` ends the call."""
+    """Reader of a call that returns a series of replies, such as a subscription.
+
+    The server may send more replies only as the earlier ones are read. `close` ends the call.
+    """
 
     def __init__(self, connection: "ServerConnection", stream_id: int, reply_type: type[Reply], max_reply: int) -> None:
         self._connection = connection
@@ -379,7 +403,10 @@ class ReplyReader(Generic[Reply]):
         self._wakeup.set()
 
     async def receive(self) -> Reply | None:
-        """Return the next reply, or None after `wake` if none has begun to arrive. Raises `RpcError` and `NoReply`."""
+        """Wait for the next reply and return it.
+
+        Return None if `wake` is called before a reply has begun to arrive. Raises `RpcError` and `NoReply`.
+        """
         try:
             while not self._messages:
                 if self._chunks:
@@ -418,7 +445,7 @@ class ServerConnection(MultiplexedConnection):
         super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)
         self.address = address
         self.is_consul: bool | None = None
-        """Whether the server is Consul. None: no call has needed to know it."""
+        """Whether the server is Consul, or None as long as no call has needed to know that."""
         self.identifying = asyncio.Lock()
         self.subscription_refusal: RpcError | None = None
         """Error with which the server has shown that it has no subscriptions."""
@@ -430,14 +457,17 @@ class ServerConnection(MultiplexedConnection):
         self._on_unusable = on_unusable
         self._choose_cluster_id = choose_cluster_id
         self._refusal_hint = _REFUSAL_HINT
-        """Addition to errors. Empty after the first data from the server."""
+        """Advice that is appended to connection errors while the server has never sent data. Empty afterwards."""
         self._streams: dict[int, _Stream] = {}
         self._idle: list[int] = []
         """IDs of the streams without a call."""
         self._last_used = asyncio.get_running_loop().time()
 
     async def call(self, number: int, method: str, body: bytes, share: Share | None = None) -> bytes | memoryview:
-        """Send an encoded request, and return the encoded reply. Raises `RpcError`, `NoReply`, and `LimitReached` for `share`."""
+        """Send an encoded request, and return the encoded reply. Raises `RpcError` and `NoReply`.
+
+        `share` is the call's part of the agent's response memory. Raises `LimitReached` if it gets no memory for a large reply.
+        """
         if self.closing or not (self._idle or self.session.can_open_stream):
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
@@ -456,7 +486,7 @@ class ServerConnection(MultiplexedConnection):
         return self._handle_reply(stream_id, number, message)
 
     def open_call(self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
-        """Send a request that has many replies. The caller must close the result. Raises `NoReply`."""
+        """Send a request that returns a series of replies. The caller must close the returned reader. Raises `NoReply`."""
         if self.closing or not self.session.can_open_stream:
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._open_stream()
@@ -552,7 +582,11 @@ class ServerConnection(MultiplexedConnection):
         stream.reply.set_result(messages[0])
 
     def _cancel_without_memory(self, query: tuple[str, bytes] | None) -> None:
-        """Cancel all calls of a query whose reply is large, except admitted ones. The server may not have started them yet."""
+        """Fail the calls of `query` with `LimitReached` if they cannot get memory for a large reply.
+
+        One reply to this query has turned out to be large. Identical calls are cancelled early, because the server may not have
+        started them yet.
+        """
         for stream_id, stream in list(self._streams.items()):
             share, reply = stream.share, stream.reply
             if stream.query == query and share and reply and not (reply.done() or share.try_acquire()):

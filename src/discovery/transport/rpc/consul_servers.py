@@ -1,7 +1,7 @@
 """Calls to Consul's servers, for the methods whose bodies differ from ours (`wire.consul_forms`).
 
-Each function takes our request as a document, and returns our reply as a document. It raises `RequestFailed` for what the
-server would not execute correctly.
+Each function takes our request and returns our reply as a *document*: a dict with Go's field names. It raises `RequestFailed` for
+a request that Consul's server would not execute correctly.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ Send: TypeAlias = Callable[[str, object], Awaitable[bytes | memoryview]]
 _DEFAULT_WAIT_NANOSECONDS: Final = 300 * 10**9
 _MAX_WAIT_NANOSECONDS: Final = 600 * 10**9
 _UNNAMED_SERVICE: Final = "~"
-"""Name that no rule is expected to have, so that only a rule for all services gives access to it."""
+"""Service name that no ACL rule is expected to mention. A token can read it only through a rule for all services."""
 _REPLICATION_RULES: Final = 'service_prefix "" { policy = "read" intentions = "read" }'
 
 
@@ -155,7 +155,7 @@ async def _read_usage(send: Send, request: Document) -> Document:
 
 
 async def _read_mesh_configuration(send: Send, request: Document) -> Document:
-    """Return all entries, and the intentions of a server that has a table for them."""
+    """Return all configuration entries, and also the intentions if the Consul server stores them in a separate table."""
     query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
     await _require_full_view(send, query)
     waited = request["MinQueryIndex"]
@@ -176,7 +176,7 @@ async def _read_mesh_configuration(send: Send, request: Document) -> Document:
 
 
 async def _wait_for_change(send: Send, request: Document) -> int:
-    """Wait for a change of the entries or the intentions, and return the index of the first reply."""
+    """Run blocking queries for the configuration entries and the intentions. Return the index of the first to reply."""
     # The slower query runs until its wait time ends, because Consul logs an error for each call that is cancelled.
     entries = start_task(_request_entries(send, request), expected=(Exception,))
     intentions = start_task(_attempt(send("Intention.List", request), ErrorKind.MESH_DISABLED), expected=(Exception,))
@@ -198,9 +198,10 @@ def _read_all_entries(body: bytes | memoryview) -> Document:
 
 
 async def _require_full_view(send: Send, query: Document, *replies: Document) -> None:
-    """Refuse a token for which Consul shortens the lists. Their copy would delete intentions that deny.
+    """Raise `RequestFailed` if Consul hides some configuration entries or intentions from the token.
 
-    Only releases since 1.11 mark such a reply, so the token must also have access to an arbitrary service.
+    Replicating an incomplete list would delete the hidden intentions here, including those that deny connections. Consul marks a
+    filtered reply only since 1.11, so this function also tests that the token can read an arbitrary service.
     """
     match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": _UNNAMED_SERVICE}]}
 
@@ -219,7 +220,7 @@ async def _require_full_view(send: Send, query: Document, *replies: Document) ->
 
 
 async def _refuse(name: str, _send: Send, _request: Document) -> NoReturn:
-    """Raise the error that Consul would return, and log each time."""
+    """Raise Consul's error for an unknown method without calling the server, which would log each such call."""
     raise RequestFailed(f"rpc: can't find method {name}", kind=ErrorKind.UNKNOWN_METHOD)
 
 
@@ -231,7 +232,10 @@ ENTRY_READS: Final = ("ConfigEntry.Get", "ConfigEntry.List")
 
 
 async def read_unknown_kind(request: Document) -> Document:
-    """Return the reply to a read of a kind that the server lacks: there are no entries, and they never change."""
+    """Return an empty reply for a kind of configuration entry that the server does not know.
+
+    A blocking query first waits for its whole wait time, because the result never changes.
+    """
     if request["MinQueryIndex"]:
         await asyncio.sleep(min(request["MaxQueryTime"] or _DEFAULT_WAIT_NANOSECONDS, _MAX_WAIT_NANOSECONDS) / 1e9)
     return {"Index": 1, "KnownLeader": True}

@@ -1,11 +1,18 @@
 """Forwarding of requests to other datacenters, whose servers are known from the WAN pool.
 
-If a server cannot be reached, the next one is tried. Each is tried once, because the remote servers themselves wait for their
-leader. Source: Consul's documented multi-datacenter behaviour.
+If a server cannot be reached, the next one is tried. Each server is tried once, because the remote servers themselves wait for
+their leader. Source: Consul's documented multi-datacenter behaviour.
 
-A server that is silent or has no leader costs one wait, not one for each request. If a read is slow, all servers of its
-datacenter are asked for their leader, until they name one. Meanwhile, calls skip those that have been silent too long, and those
-without a leader if the same kind of call has failed for that reason. A slow server that sends anything is not silent.
+The problem: a remote server that has no leader, or that is *silent* because it sends no data at all, would make every request
+wait for a timeout. So the forwarder remembers such servers, and later requests skip them. It learns about them from *probes*,
+which ask a server for its leader repeatedly until the server names one.
+
+1. A read at server A of another datacenter is slow, so the forwarder starts to probe all servers there.
+2. A sends nothing for `MAX_SILENCE_SECONDS`. The read moves to server B, and later calls skip A without waiting.
+3. A answers a probe, and can get calls again.
+
+A server that reports no leader is skipped only by the kinds of calls that have already failed for that reason. A plain short
+timeout would not work: it would also end the calls to a server that is slowly sending a large reply.
 """
 
 import asyncio
@@ -30,9 +37,12 @@ from .snapshots import restore_snapshot, save_snapshot
 T = TypeVar("T")
 
 MAX_SILENCE_SECONDS: Final = 5.0
-"""Time without data after which calls skip a server, unless the caller has an alternative and chooses a shorter one."""
+"""Default for the time after which calls skip a server that sends no data.
+
+A caller that has an alternative may choose a shorter time.
+"""
 _SLOW_SECONDS: Final = 0.25
-"""Time between two checks of the server while a read waits."""
+"""Time after which a read counts as slow. It is also the interval for checking whether the read's server is silent."""
 _PROBE_PAUSE_SECONDS: Final = 1.0
 _PROBE_TIMEOUT_SECONDS: Final = 10.0
 
@@ -106,7 +116,7 @@ class DatacenterForwarder:
         return route
 
     async def _try_servers(self, route: "_Route", call: Callable[[str], Awaitable[T]], *, repeatable: bool) -> T:
-        """Call the servers one by one until there is a reply. `repeatable`: the request may be executed more than once."""
+        """Call the servers one by one until one replies. Pass `repeatable` if the request may be executed more than once."""
         tried: set[str] = set()
         while True:
             address = route.servers.first()
@@ -146,10 +156,16 @@ class _Route:
         self._probe_request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._silences: dict[str, tuple[float, int]] = {}
-        """Monotonic time since which a server owes a reply to its probe, and its received bytes at that time."""
+        """For each server with an unanswered probe: the monotonic time at which its silence began.
+
+        The second value is the number of bytes that had been received from the server by then.
+        """
         self._leaderless: set[str] = set()
         self._failed_without_leader: set[tuple[str, bool]] = set()
-        """Methods, with `allow_stale`. Other calls may need no leader, or may still succeed after an election."""
+        """Kinds of calls, as (method, `allow_stale`), that have failed because the datacenter has no leader.
+
+        Only these calls skip a server without a leader. Other calls may need no leader, or may still succeed after an election.
+        """
 
     def update(self, addresses: Sequence[str]) -> None:
         for address in self.servers.update(addresses):
@@ -162,7 +178,10 @@ class _Route:
         await asyncio.gather(self.pool.close(), *probes, return_exceptions=True)
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float) -> Reply:
-        """Call a server like `RpcPool.call`, unless it is known to fail. A read also ends when the server becomes silent."""
+        """Call a server like `RpcPool.call`, but raise `NoReply` at once if the call is known to fail there.
+
+        A read that is not a blocking query also ends when the server becomes silent.
+        """
         kind = str(method), getattr(request, "allow_stale", False)
         self._require_response(address, max_silence_seconds)
         if address in self._leaderless and kind in self._failed_without_leader:
@@ -196,7 +215,7 @@ class _Route:
             del attempt
 
     def _require_response(self, address: str, max_silence_seconds: float) -> None:
-        """Raise `NoReply` if a server has been silent for this time, in addition to a round trip."""
+        """Raise `NoReply` if a probed server has sent nothing for `max_silence_seconds` plus one round trip."""
         if address not in self._silences:
             return
         since, known_bytes = self._silences[address]
@@ -213,7 +232,7 @@ class _Route:
                 self._probes[address] = start_task(self._probe(address))
 
     async def _probe(self, address: str) -> None:
-        """Record the state of a server until it has a leader."""
+        """Ask a server for its leader repeatedly until it has one. Record whether the server is silent or has no leader."""
         is_healthy = False
         while not is_healthy:
             self._silences.setdefault(address, (runtime.monotonic(), self.pool.count_received_bytes(address)))
@@ -225,7 +244,7 @@ class _Route:
         self._end_probe(address)
 
     async def _has_leader(self, address: str) -> bool:
-        """Return whether a server may have a leader. Raises `NoReply`."""
+        """Ask a server for its leader, and return False only if it replies that it has none. Raises `NoReply`."""
         try:
             leader = await self._send(address, STATUS_LEADER, self._probe_request, _PROBE_TIMEOUT_SECONDS)
         except RpcError:

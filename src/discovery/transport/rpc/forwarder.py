@@ -1,8 +1,24 @@
-"""Forwarding of requests to the servers of the local datacenter, by client agents and by followers.
+"""Forwarding of requests to the servers of the local datacenter.
 
-If a server cannot be reached, a client agent tries the next one. A write that may have been executed is never sent again, a read
-is. "No cluster leader" is retried until the hold time is over. Source: Consul's documented client behaviour (server rotation, RPC
-hold time). See `datacenters` for requests to other datacenters.
+A client agent has no copy of the cluster's state, so `Forwarder` sends its requests to a server. A follower uses
+`LeaderForwarder` to send requests to the leader. See `datacenters` for requests to other datacenters.
+
+The problem: servers fail and leaders change, and callers should notice this as seldom as possible. But no write may be executed
+twice. The *hold time* is the maximum time for which an agent keeps repeating a request before it returns the error.
+
+The rule: a request is sent again only if it is a read, or if it has certainly not been executed. A client agent sends its
+requests to the first server of its `ServerList`, and moves a server that fails to the end of that list.
+
+1. A client agent sends a write to server A, which refuses the connection. Nothing was sent, so the agent tries B at once.
+2. B replies "No cluster leader", so it has not executed the write. The agent pauses briefly and tries C. It would continue in
+   this way until the hold time is over.
+3. C receives the write, but the connection is lost before the reply. The write may have been executed, so the caller gets
+   `OutcomeUnknown`. A read would be sent to the next server instead.
+
+It would be simpler to repeat every failed request. But a repeated write could overwrite what another client has written in
+between, or create a second session.
+
+Source: Consul's documented client behaviour (server rotation, RPC hold time).
 """
 
 import asyncio
@@ -59,24 +75,31 @@ _CALL_TIMEOUT_SECONDS: Final = 60.0
 _BLOCKING_QUERY_MARGIN_SECONDS: Final = 10.0
 """Time that a blocking query may take in addition to its wait time."""
 LOOKUP_ATTEMPT_SECONDS: Final = 0.4
-"""Time after which a lookup is also sent to the next server."""
+"""Time after which `Forwarder.look_up` also sends its read to the next server, if no reply has arrived."""
 MOVE_SECONDS = 300.0
-"""Age from which a subscription moves to the server of the other requests, so that a restarted server gets its share."""
+"""Minimum age at which a subscription moves to the server that the agent's other requests currently use.
+
+In this way, a server that has restarted gets subscriptions again.
+"""
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
 log = logging.getLogger(__name__)
 
 REFRESH_SECONDS: Final = 1.0
-"""Time between two lookups while the address is in use. Also the time limit of each of their calls."""
+"""Time between two lookups of the leader's address, while that address is in use.
+
+It is also the time limit for each call of a lookup.
+"""
 VALID_SECONDS: Final = 2 * REFRESH_SECONDS
-"""Time for which an address is used after a lookup has confirmed it."""
+"""Time for which the leader's address is used after a lookup has confirmed it."""
 
 
 class LeaderLookup:
-    """Address of the leader of `datacenter`. Only one of `servers` is accepted. Closing `pool` ends a lookup in progress.
+    """Background lookup of the leader's address, so that a client agent can send requests directly to the leader.
 
-    No write waits for the lookup. An address counts only after its server has replied, because an agent may reach the followers
-    but not the leader. An outdated address is safe: every server forwards writes.
+    No request waits for the lookup. An address is used only if it is one of `servers` and the leader itself has replied, because
+    an agent may reach the followers but not the leader. An outdated address is safe: every server forwards writes. Closing `pool`
+    ends a lookup in progress.
     """
 
     def __init__(self, pool: RpcPool, servers: Container[str], datacenter: str) -> None:
@@ -127,9 +150,11 @@ class ServerList:
         return address in self._addresses
 
     def update(self, addresses: Sequence[str]) -> list[str]:
-        """Replace the servers, and return the removed ones. Once it is in use, the first server stays unless it is removed.
+        """Replace the list of servers, and return the removed addresses.
 
-        Until then it may change, because all agents that join through the same member learn of the servers in the same order.
+        Once requests have used the first server, it stays first unless it is removed. Before that, a new server may take the
+        first place. Otherwise all agents that join through the same member would choose the same server, because they learn of
+        the servers in the same order.
         """
         known = set(addresses)
         removed = [address for address in self._addresses if address not in known]
@@ -161,7 +186,10 @@ class ServerList:
 
 
 def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
-    """End the writes at a silent server of `datacenter` when one of the other `servers` names another leader."""
+    """Make `pool` end the writes that wait for a silent server, once another of `servers` names a different leader.
+
+    See `silent_servers` for the rule.
+    """
     request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
     failures = 0
 
@@ -180,9 +208,10 @@ def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on
 
 
 class _StaleWatchers:
-    """Stale blocking queries, which would wait without an error at a server that is silent or cut off from the others.
+    """Monitor that moves stale blocking queries away from a server that is silent or has lost its leader.
 
-    They leave it only for a server that follows a leader. While none does, all have old data, and the queries stay.
+    Such a server returns no error, so the queries would wait there and miss changes. They move only to a server that is in
+    contact with a leader. If there is no such server, all servers have old data, and the queries stay where they are.
     """
 
     def __init__(self, subscriptions: SubscriptionClient, servers: ServerList, rng: random.Random) -> None:
@@ -193,7 +222,10 @@ class _StaleWatchers:
         self.tasks = BackgroundTasks()
 
     def on_replaced(self, address: str, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the queries have to leave a server. Return a function that cancels this."""
+        """Call `callback` when the stale queries at `address` must move to another server.
+
+        Return a function that unregisters the callback.
+        """
         if address not in self._callbacks:
             self._callbacks[address] = OrderedSet()
             # The task serves all queries, so it must not count as the work of the first one.
@@ -219,7 +251,10 @@ class _StaleWatchers:
             del self._callbacks[address]
 
     async def _wait_for_failure(self, address: str) -> bool:
-        """Return False if all queries end before, or if the server has no heartbeats."""
+        """Wait until the server is silent or has lost its leader, and return True.
+
+        Return False if all its stale queries end first, or if the server does not support heartbeats.
+        """
         try:
             await self._subscriptions.require_heartbeats(address, lambda: bool(self._callbacks[address]))
         except RpcError as error:
@@ -239,7 +274,7 @@ class _StaleWatchers:
 
 
 class _Sender:
-    """Sends requests to the servers of `datacenter`, writes and reads of keys in batches."""
+    """Base class that sends requests to the servers of `datacenter`. Writes and reads of keys go in batches."""
 
     def __init__(self, pool: RpcPool, *, datacenter: str) -> None:
         self._pool = pool
@@ -255,7 +290,10 @@ class _Sender:
         return self._pool.call(address, method, request, timeout=compute_timeout(request))
 
     async def _send_unless_consul(self, address: str, method: Method[Any, Reply], request: Any) -> Reply:
-        """Send a request for another datacenter that a Consul server would execute in its own."""
+        """Send a request that is meant for another datacenter, unless the server is Consul.
+
+        Consul's server would not forward this request but execute it in its own datacenter, so `RpcError` is raised instead.
+        """
         try:
             async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
                 is_consul = await self._pool.is_consul(address)
@@ -268,11 +306,11 @@ class _Sender:
 
 
 class Forwarder(_Sender):
-    """Executes the requests of a client agent on the servers. `hold_time` is in seconds.
+    """Executor of a client agent's requests on the servers. `hold_time` is in seconds.
 
-    It tries each server once without delay, and then all again with pauses until the hold time is over. If the server of a
-    blocking query fails, the query continues on the next server for the rest of its wait time. If all have failed, it waits for
-    `RECOVERY_WAIT_NS` at most.
+    The forwarder tries each server once without delay, and then all servers again with pauses until the hold time is over. If the
+    server of a blocking query fails, the query continues on the next server for the rest of its wait time. After all servers have
+    failed, the query's wait time is reduced to at most `RECOVERY_WAIT_NS`.
     """
 
     def __init__(self, pool: RpcPool, servers: ServerList, rng: random.Random, *, datacenter: str, hold_time: float) -> None:
@@ -301,17 +339,18 @@ class Forwarder(_Sender):
         return self._call_within(self._hold_time, method, request)
 
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute the requests of `try_many` like `call`. Return the reply or the exception of each."""
+        """Send requests together like `try_many`, and wait for all retries. Return the reply or the exception of each."""
         return await replace_outcomes(*await self.try_many(method, requests))
 
     async def try_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> tuple[list[Any], dict[int, Awaitable[Any]]]:
-        """Send writes, or reads with the same consistency, to the local datacenter together.
+        """Send several writes, or several reads with the same consistency, to the local datacenter together.
 
-        Return the reply to each, and by position the rest of the work for those without one. It returns the reply, or
-        returns or raises `DiscoveryError`.
+        Return a list with the outcome of each request, and a dict with an awaitable for each position that has no reply yet. The
+        awaitable finishes that request, with retries if they are allowed. It returns the reply, or returns or raises
+        `DiscoveryError`.
 
-        A list of `LARGE_GROUP` or more that only the leader can execute goes there. A shorter one goes to the usual server,
-        because a follower combines it with the requests of other agents.
+        If there are at least `LARGE_GROUP` requests and only the leader can execute them, they go directly to the leader if it is
+        known. Fewer requests go to the usual server, because a follower combines them with the requests of other agents.
         """
         address = self._servers.first()
         if address is None:
@@ -368,13 +407,14 @@ class Forwarder(_Sender):
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
         """Yield the instances of a service, and then their changes. Close the generator to end the subscription.
 
-        Only `datacenter`, `token`, `service_name`, `connect` and `min_query_index` count. To resume without a snapshot, pass the
-        index AND the `cursor` of the last update. The first update comes at once, also if nothing has changed. Each heartbeat
-        of the server yields an update without changes, which has its contact with the leader (of the local datacenter).
+        Of `request`, only `datacenter`, `token`, `service_name`, `connect` and `min_query_index` are used. To resume without a
+        snapshot, pass both the index and the `cursor` of the last update. The first update comes at once, even if nothing has
+        changed. Each heartbeat of the server yields an update without changes, which reports that server's last contact with the
+        leader of the local datacenter.
 
-        Raises `DiscoveryError` at the end: `is_unknown_method` for a Consul server, `ViewInvalid`, or status 403 for a refused
-        token. The first update of the next subscription makes the instances valid again, so resuming is safe after each error.
-        If the server has failed, the next subscription uses another one. The caller must pause between its attempts.
+        The subscription ends with a `DiscoveryError`: an unknown method if the server is Consul, `ViewInvalid`, or status 403 for
+        a refused token. The first update of the next subscription makes the instances valid again, so resuming is safe after each
+        error. If the server has failed, the next subscription uses another server. The caller must pause between its attempts.
         """
         message = SubscribeRequest(
             datacenter=request.datacenter or self._datacenter,
@@ -488,7 +528,7 @@ class LeaderForwarder(_Sender):
 
 
 def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError:
-    """Return the error for the caller. It is `NoLeader` if the request may be sent again."""
+    """Convert the failure of a call to the leader to the caller's error: `NoLeader` if the request may be repeated."""
     converted = _convert_failure(error, method)
     if not isinstance(converted, _Retry):
         return converted
@@ -496,7 +536,10 @@ def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any])
 
 
 class _Retry(Exception):
-    """Failure of a request that may be sent again. `pause`: wait first, because the next attempt would fail too."""
+    """Failure of a request that may be sent again.
+
+    With `pause`, the caller must wait first, because an immediate attempt would fail too.
+    """
 
     def __init__(self, error: DiscoveryError, *, pause: bool) -> None:
         super().__init__(error.text)
@@ -519,7 +562,7 @@ def compute_timeout(request: Any) -> float:
 
 
 def convert_error(error: RpcError) -> DiscoveryError:
-    """Return the error for the caller. It has the kind that the server has reported."""
+    """Convert a server's `RpcError` to the `DiscoveryError` for the caller, with the same `ErrorKind`."""
     match error.kind:
         case ErrorKind.QUERY_NOT_FOUND:
             return NotFound("Query not found", kind=error.kind)

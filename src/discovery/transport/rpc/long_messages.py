@@ -16,7 +16,10 @@ _PART_BYTES: Final = 256 * 1024
 
 
 async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncGenerator[list[bytes], None]:
-    """Encode the body of a message in one or more parts. Their chunks are not joined, because many messages may share them."""
+    """Yield the encoded body of a message in one or more parts, each a list of chunks.
+
+    The chunks are not joined, because many messages may share the same chunks.
+    """
     pauses = Pauses()
     pending: list[bytes] = []
     size, is_first = 0, True
@@ -33,7 +36,7 @@ async def encode_in_parts(message: object, shared: SharedResult | None = None) -
 
 
 async def decode_message(body: bytes | memoryview, message_type: type[T]) -> T:
-    """Decode the body of a message. The parser returns long ones as views. Raises `DecodeError`."""
+    """Decode the body of a message. A long body arrives as a `memoryview`. Raises `DecodeError`."""
     if isinstance(body, memoryview) and issubclass(message_type, msgspec.Struct):
         return cast(T, await run_in_steps(go_msgpack.decode_in_steps(body, message_type)))
     return go_msgpack.decode(body, message_type)

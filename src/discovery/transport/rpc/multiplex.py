@@ -17,13 +17,17 @@ KEEP_ALIVE_SECONDS: Final = 30.0
 """Time between pings."""
 
 _MAX_UNSENT_BYTES: Final = 4 * HIGH_WATER_BYTES
-"""Limit for unsent bytes. Stream data waits during congestion, so only a peer that sends frames without reading exceeds it."""
+"""Maximum number of unsent bytes of a connection.
+
+Stream data waits while the connection is congested, so only a peer that keeps sending frames without reading the responses can
+exceed this limit.
+"""
 _MAX_WRITES: Final = 8
-"""Number of writes of about 1 MiB in one event loop iteration."""
+"""Maximum number of writes, of about 1 MiB each, in one event loop iteration."""
 _SEND_SECONDS: Final = 0.01
 """Time after which the rest of the output waits for the next event loop iteration."""
 _PORTION_BYTES: Final = 8192
-"""Size of the received data that is processed without a pause. It may consist of tiny frames."""
+"""Maximum size of the received data that is processed without a pause. The data may consist of many tiny frames."""
 
 
 class MultiplexedConnection(Connection):
@@ -61,7 +65,7 @@ class MultiplexedConnection(Connection):
         """Handle data of a stream. Call `session.extend_window` when it is consumed."""
 
     def stream_ended(self, stream_id: int) -> None:
-        """Handle the end of a stream in the direction of the peer."""
+        """Handle a stream on which the peer has finished sending."""
 
     def stream_reset(self, stream_id: int) -> None:
         """Handle a stream that the peer reset."""
@@ -70,7 +74,7 @@ class MultiplexedConnection(Connection):
         """Continue after all queued data of a stream has been written to the transport."""
 
     def output_written(self) -> None:
-        """Handle that queued data has been written to the transport."""
+        """React after queued data has been written to the transport."""
 
     def go_away_received(self, reason: int) -> None:
         """Open no more streams, because the peer does not accept them."""
@@ -149,7 +153,7 @@ class MultiplexedConnection(Connection):
             self._processing = start_task(charge(self.peer_host, "RPC", self._process_in_portions()), context=self.context)
 
     async def _process_in_portions(self) -> None:
-        """Process the received data in the time that all clients share. It may consist of thousands of calls."""
+        """Process the received data in portions, as the `WorkScheduler` allows. The data may contain thousands of calls."""
         scheduler = get_scheduler()
         while self._unprocessed and not self.closing:
             if not scheduler.has_time():

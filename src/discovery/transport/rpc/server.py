@@ -31,10 +31,10 @@ from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
 log = logging.getLogger(__name__)
 
 MAX_REQUEST_BYTES: Final = 8 << 20
-"""Limit for one call. A KV value may have 512 KiB, and a transaction not much more."""
+"""Maximum size of one request. A KV value may have 512 KiB, and a transaction not much more."""
 
 MAX_SERVER_REQUEST_BYTES: Final = 33 << 20
-"""Limit for one call of another server, which may forward an etcd write of 32 MiB."""
+"""Maximum size of one request from another server, which may forward an etcd write of 32 MiB."""
 
 MAX_STREAMS: Final = 8192
 """Limit for the open streams of one connection. Each blocking query of a client agent uses one."""
@@ -46,17 +46,23 @@ _CANCELLED_PER_ITERATION: Final = 50
 _DRAIN_POLL_SECONDS: Final = 0.02
 
 _IDENTIFY_SECONDS: Final = 5.0
-"""Time after which a client that responds to nothing counts as Consul for one call."""
+"""Maximum wait for a client's response to the test of whether it is Consul.
+
+Without a response, the client counts as Consul for the current call.
+"""
 
 _SMALL_BUFFER_BYTES: Final = 4096
 """Size up to which a buffer is not counted, so that usual calls cost nothing."""
 
 caller: Final[ContextVar[Connection | None]] = ContextVar("caller", default=None)
-"""Connection of the call that is being executed. None: the request is from this agent."""
+"""Connection of the call that is being executed, or None if the request is from this agent."""
 
 
 def is_called_by_server(tls: Tls | None, is_server: Callable[[str], bool]) -> bool:
-    """Return whether the present call is from this agent or a server. `is_server` decides by host if no certificate does."""
+    """Return whether the current call comes from this agent or from a server.
+
+    If TLS does not verify the names of servers, `is_server` decides by the caller's IP address.
+    """
     connection = caller.get()
     if connection is None:
         return True
@@ -85,7 +91,7 @@ class ReplyOutput(Protocol):
 
 
 class ReplyStream:
-    """Replies of a call that has many."""
+    """Output of a call that returns a series of replies, such as a subscription."""
 
     def __init__(self, output: ReplyOutput, header: msgpack_rpc.RequestHeader) -> None:
         self.backlog = output.backlog
@@ -110,14 +116,18 @@ StreamHandler = Callable[[Any, ReplyStream], Awaitable[None]]
 
 Methods = Mapping[str, Method[Any, Any]]
 Dispatch = Callable[[Method[Any, Any], Any], Awaitable[object]]
-"""Function that executes a method with a decoded request and returns the reply. The reply contains the text of its exceptions."""
+"""Function that executes a method with a decoded request and returns the reply.
+
+If it raises an exception, the client gets the exception's text as the error.
+"""
 
 
 class Translation(NamedTuple):
-    """Consul's form of a method.
+    """Handler for a method whose requests and replies have a different form in Consul.
 
-    `applies` tells whether an encoded request has this form. None: only the connection tells. `execute` takes the encoded
-    request and returns the reply, or raises `DiscoveryError` or `DecodeError`.
+    `applies` returns whether an encoded request has Consul's form. It returns None if the request does not show that, and the
+    server then tests whether the client is Consul. `execute` takes the encoded request and returns the reply, or raises
+    `DiscoveryError` or `DecodeError`.
     """
 
     applies: Callable[[bytes], bool | None]
@@ -157,13 +167,16 @@ class RpcServer:
         self.buffers = buffers or RpcBuffers(is_server=is_server)
         self.limited_log = RateLimitedLog(log)
         self._decoding = asyncio.Semaphore(1)
-        """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
+        """Semaphore that lets only one large request be decoded at a time.
+
+        An event loop iteration thus contains at most one step of decoding.
+        """
         self.connections: OrderedSet[_MultiplexedCalls] = OrderedSet()
         self.blocking_streams: dict[ReplyOutput, str] = {}
-        """Streams whose current call is a blocking query or has many replies, with the cluster id that it has presented."""
+        """Streams whose current call is a blocking query or a subscription, each with the cluster ID in its request."""
 
     def disconnect_waiting(self, may_stay: Callable[[str], bool]) -> None:
-        """Abort the connections of `blocking_streams`, except those with a cluster id that `may_stay` accepts."""
+        """Abort the connections that have a blocking query or a subscription whose cluster ID `may_stay` rejects."""
         for output, cluster_id in list(self.blocking_streams.items()):
             if not may_stay(cluster_id):
                 output.disconnect()
@@ -189,9 +202,9 @@ class RpcServer:
         return _SingleStreamCalls(self)
 
     def require_request_size(self, host: str, size: int) -> None:
-        """Raise `MalformedStream` if only a server may send a request of `size` bytes, and `host` is not one.
+        """Raise `MalformedStream` if only a server may send a request of `size` bytes, and `host` is not a server.
 
-        This is decided for each request, because a new server opens its connection before this one has confirmed it.
+        This is decided for each request, because a new server opens its connection before it is confirmed as a server here.
         """
         if size > self._max_request and not self.is_server(host):
             raise msgpack_rpc.MalformedStream(f"message exceeds {self._max_request} bytes")
@@ -338,9 +351,9 @@ class _CallQueue:
         self._queued_bytes = 0
         """Size of the requests that wait or are being executed."""
         self._unconsumed_bytes = 0
-        """Received bytes by which the window has not been extended yet."""
+        """Number of received bytes that have not been added back to the client's flow control window yet."""
         self._buffered_bytes = 0
-        """Size that `ReceiveBuffers` has recorded for this stream."""
+        """Size that `RpcBuffers` has recorded for this stream."""
         self._request_timer: asyncio.TimerHandle | None = None
         """Timer that runs while a request is incomplete."""
         self._task: asyncio.Task[None] | None = None
@@ -484,10 +497,10 @@ class _MultiplexedCalls(MultiplexedConnection):
         self._probe_stream = self._probe_ping = -1
 
     async def is_consul(self) -> bool:
-        """Return whether the client is Consul. Its reads can equal those of our agents in every byte.
+        """Return whether the client is Consul. A read request does not show that, because it can be identical to ours.
 
-        The first call opens a stream to the client, and sends a ping. Our agents reset the stream before they respond to the
-        ping. Consul leaves it in its backlog.
+        To find out, the first call of this method opens a stream to the client, and then sends a ping. Our agents reset the
+        stream before they respond to the ping. Consul responds to the ping and leaves the stream open.
         """
         if self._is_consul is None:
             if not self.session.can_open_stream:

@@ -1,17 +1,20 @@
-"""End of the writes that wait for a silent server, such as a suspended leader.
+"""Ending of the writes that wait for a server that no longer responds, such as a suspended leader.
 
-A silent server returns no error. Without this module, its callers would wait until gossip or the keep-alive notices the failure,
-long after the next election. A write cannot move to another server as a read does, because it may have been executed.
+The problem: a *silent* server keeps its connections open but sends nothing, so its callers get no error. They would wait until
+gossip or the connection's keep-alive notices the failure, long after the next election. A write cannot simply be repeated at
+another server like a read, because it may have been executed.
 
-The rule: if a server sends nothing although it was pinged, and another server is known to lead, the caller closes the connection.
-The writes on it end with an unknown outcome, and the reads are repeated as after any lost connection.
+The rule: an agent closes its connection to a server if writes wait there, the server sends nothing although it was pinged, and
+another server is known to be the leader. The writes on that connection fail with an unknown outcome, and the reads are repeated
+as after any lost connection.
 
 1. A follower forwards a write to the leader A, whose process is suspended.
-2. No data arrives, so the follower pings A.
-3. B is elected. A has not answered the ping, so the follower closes the connection.
+2. No data arrives from A for half a second, so the follower pings A.
+3. B is elected. A has had a second to answer the ping and has not, so the follower closes the connection.
+4. The caller learns that the outcome of its write is unknown. Its next write goes to B.
 
-It would be simpler to end the writes at each change of the leader. But after a planned transfer, the former leader still answers
-them, or passes them to its successor. The ping tells the two cases apart.
+It would be simpler to end the waiting writes whenever the leader changes. But after a planned transfer of leadership, the former
+leader still answers these writes, or passes them to its successor. The ping tells the two cases apart.
 """
 
 import asyncio
@@ -31,16 +34,19 @@ log = logging.getLogger(__name__)
 
 _CHECK_SECONDS: Final = 0.5
 _LEADER_PING_SECONDS: Final = 1.0
-"""Time in which a replaced leader must answer the ping, in addition to a round trip."""
+"""Maximum time for a former leader to answer the ping, in addition to a round trip."""
 _OTHER_PING_SECONDS: Final = 5.0
-"""The same for a server that was not seen to lead. It may be a follower that is only busy."""
+"""Maximum time for a server that was never seen as the leader to answer the ping, in addition to a round trip.
+
+It is longer than for a former leader, because the server may be a follower that is only busy.
+"""
 
 
 class SilentServers:
-    """Monitor of the servers at which writes of `pool` wait.
+    """Monitor that closes the connection of `pool` to a silent server while writes wait for that server.
 
-    `find_leader` returns the address of the leader without asking the given server, or an empty one. `on_given_up` is called
-    with the address of a silent server before its calls fail.
+    `find_leader` gets the address of the silent server. It returns the leader's address without asking that server, or an empty
+    text if the leader is unknown. `on_given_up` is called with the address of the silent server before its calls fail.
     """
 
     def __init__(
@@ -55,7 +61,7 @@ class SilentServers:
         self._watched: set[str] = set()
 
     def watch(self, address: str, *, is_leader: bool = False) -> None:
-        """Monitor a server while writes wait for it. `is_leader`: the caller knows that it leads."""
+        """Monitor a server while writes wait for it. Pass `is_leader` if the server is known to be the leader."""
         if address not in self._watched:
             self._watched.add(address)
             # The task serves all writes, so it must not count as the work of the first one.
@@ -75,7 +81,10 @@ class SilentServers:
             self._watched.discard(address)
 
     async def _wait_for_successor(self, address: str, *, has_led: bool) -> str:
-        """Return the leader if the rule applies to a server. Return an empty address when it sends data, or no write waits."""
+        """Wait until the server has ignored a ping and another server is the leader, and return that leader's address.
+
+        Return an empty text as soon as the server sends data, or no write waits for it.
+        """
         pool = self._pool
         received_bytes = max(0, pool.count_received_bytes(address))
 

@@ -35,7 +35,10 @@ from .client import NoReply, RpcError
 log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_SECONDS: Final = 300.0
-"""Time that a server may send nothing. Those that ignore `wants_keepalive` send nothing during a restore."""
+"""Maximum time for which a client waits for data from the server.
+
+It is long because a server that ignores `wants_keepalive` sends nothing during a restore.
+"""
 ARCHIVE_TIMEOUT_SECONDS: Final = 30.0
 """Time after which a client that sends no more of its archive gets an error."""
 
@@ -44,9 +47,9 @@ _MAX_REQUEST_BYTES: Final = 1 << 16
 _WRITE_TIMEOUT_SECONDS: Final = 60.0
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_QUEUED_BYTES: Final = 1 << 20
-"""Received bytes that may wait until they are passed on."""
+"""Maximum number of received bytes that wait to be passed on."""
 _KEEPALIVE: Final = b"\xc0"
-"""MessagePack's nil."""
+"""Byte that a server sends before its reply to show that it is still working: MessagePack's nil."""
 _KEEPALIVE_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 2.0
 """Time for which the rest of a refused archive is read, so that the client can receive the reply."""
@@ -72,7 +75,7 @@ class SnapshotReply(QueryMeta, frozen=True, kw_only=True):
     error: str = always(str)
     status: int = 0
     kind: str = ""
-    """These two are as in `msgpack_rpc.ReplyHeader`."""
+    """HTTP status and kind of the error, as in `msgpack_rpc.ReplyHeader`."""
 
 
 class SnapshotDelegate(Protocol):
@@ -289,7 +292,7 @@ class _ServerConnection(_StreamConnection):
         self._archive_timeout = archive_timeout
         self._request: SnapshotRequest | None = None
         self._received = bytearray()
-        """Start of the request."""
+        """Part of the request that has been received so far."""
         self._has_replied = False
         self._task: asyncio.Task[None] | None = None
 

@@ -41,7 +41,10 @@ SILENCE_SECONDS = 5.0
 
 
 class _Heartbeat:
-    """Heartbeat of one connection. It is received while it has users, and its failure ends the subscriptions."""
+    """The `Health.Heartbeat` call of one connection, which shows that the server is alive and has a leader.
+
+    The call runs while a subscription or a stale query uses it. If it fails, all subscriptions on the connection end.
+    """
 
     def __init__(self, connection: ServerConnection) -> None:
         self.connection = connection
@@ -49,7 +52,7 @@ class _Heartbeat:
         self.latest = QueryMeta()
         self.error: RpcError | NoReply | None = None
         self.started = asyncio.Event()
-        """Set after the first reply or the failure."""
+        """Event that is set when the first heartbeat has arrived or the call has failed."""
         self.users = 0
         self.task = start_task(self._receive(connection), context=Context())
 
@@ -71,7 +74,10 @@ class _Heartbeat:
 
 
 async def _receive_unless_silent(replies: ReplyReader[QueryMeta], connection: ServerConnection) -> QueryMeta:
-    """Return the next heartbeat. On a slow link it may be behind other data, which also shows that the server is alive."""
+    """Return the next heartbeat. Raise `NoReply` if the connection receives no data at all for `SILENCE_SECONDS`.
+
+    On a slow link, the heartbeat may wait behind other data, which also shows that the server is alive.
+    """
     # In two halves, so that data which arrived while this process was suspended is read before the decision.
     silent_halves = 0
     while silent_halves < 2:
@@ -111,12 +117,15 @@ class SubscriptionClient:
                     heartbeat.readers.discard(replies)
 
     async def read_contact(self, address: str) -> QueryMeta:
-        """Return the contact of a server with its leader. Raises `RpcError` and `NoReply`."""
+        """Return whether a server knows a leader, and the time since their last contact. Raises `RpcError` and `NoReply`."""
         async with self._use_heartbeat(address) as heartbeat:
             return heartbeat.latest
 
     async def require_heartbeats(self, address: str, is_needed: Callable[[], bool]) -> None:
-        """Return when `is_needed` is false. Raises `RpcError` if the server loses its leader before, and `NoReply`."""
+        """Watch a server's heartbeats until `is_needed` returns False.
+
+        Raises `RpcError` if the server loses its leader meanwhile, and `NoReply` if it is silent or unreachable.
+        """
         async with self._use_heartbeat(address) as heartbeat:
             while is_needed():
                 await asyncio.wait([heartbeat.task], timeout=HEARTBEAT_SECONDS)
@@ -150,7 +159,10 @@ class SubscriptionClient:
 async def _receive_update(
     replies: ReplyReader[ServiceUpdate], unchanged: ServiceUpdate | None, heartbeat: _Heartbeat
 ) -> ServiceUpdate:
-    """Return the next update, or `unchanged` with the next heartbeat. A heartbeat says nothing once an update has begun."""
+    """Return the next update, or `unchanged` with the server's latest leader contact if a heartbeat arrives first.
+
+    Once the first part of an update has arrived, heartbeats are ignored until the update is complete.
+    """
     nodes: list[CheckServiceNode] = []
     removed: list[tuple[str, str]] = []
     while True:

@@ -38,7 +38,7 @@ class ErrorCode(IntEnum):
 
 
 class Http2Error(Exception):
-    """Fault of the client that ends the connection. The text never contains its data."""
+    """Protocol error of the client that ends the connection. The text never contains data from the client."""
 
     def __init__(self, text: str, code: ErrorCode = ErrorCode.PROTOCOL_ERROR) -> None:
         super().__init__(text)

@@ -1,8 +1,10 @@
 """Header compression (HPACK), with a cache of whole header blocks.
 
-Equal blocks have equal meaning while the dynamic table does not change. So the server asks for a table of size 0. The blocks of
-one method then differ only in the value of `grpc-timeout`, which is left out of the key and decoded only on demand. The decoder
-of `hpack` cannot report where that value is, so only the library's tables are used.
+Decoding the headers of every call is slow, although a client sends nearly the same block for each call of a method. Equal blocks
+have equal meaning as long as HPACK's dynamic table does not change, so the server asks for a table of size 0. The blocks of one
+method then differ only in the value of `grpc-timeout`. That value is left out of the cache key, and is decoded only on demand.
+The decoder of the library `hpack` cannot report where the value is, so this module uses only the library's tables and basic
+routines.
 """
 
 import logging
@@ -23,7 +25,7 @@ logging.getLogger("hpack").setLevel(logging.INFO)
 Request = TypeVar("Request")
 
 MAX_HEADER_BYTES: Final = 32 * 1024
-"""Limit for a header block, before and after decoding."""
+"""Maximum size of a header block, before and after decoding."""
 DISABLE_TABLE: Final = b"\x20"
 """Instruction that sets the size of the dynamic table to 0."""
 _TIMEOUT: Final = b"grpc-timeout"
@@ -42,9 +44,12 @@ class HeaderDecoder(Generic[Request]):
         self._table = HeaderTable()
         self._has_table_changed = False
         self._cache: dict[tuple[bytes, bytes | None], Request] = {}
-        """By the bytes before and after the timeout. The latter are None for a block without one."""
+        """Results of `interpret`, by the bytes of the header block before and after the value of `grpc-timeout`.
+
+        For a block without a timeout, the key is the whole block and None.
+        """
         self._timeout_name = _TIMEOUT
-        """Name of the timeout as this client encodes it."""
+        """Bytes with which this client encodes the header name `grpc-timeout`."""
 
     def look_up(self, block: bytes) -> tuple[Request, bytes] | None:
         """Return the result of `decode` if it is cached."""
@@ -59,7 +64,11 @@ class HeaderDecoder(Generic[Request]):
         return None if request is None or length == _LENGTH_MASK or end > len(block) else (request, block[start:end])
 
     def decode(self, block: bytes) -> tuple[Request, bytes]:
-        """Return the request, and its timeout for `decode_string` (empty if it has none). Raises `Http2Error`."""
+        """Decode a header block. Raises `Http2Error`.
+
+        Return the result of `interpret`, and the encoded value of `grpc-timeout` for `decode_string`. That value is empty if the
+        block has no timeout.
+        """
         self._has_table_changed = False
         try:
             headers, key = self._read_fields(block, self._read_table_sizes(block))

@@ -10,13 +10,16 @@ from .sender import Sender, Stream
 MAX_STREAMS: Final = 65536
 _SETTINGS: Final = {frames.HEADER_TABLE_SIZE: 0, frames.MAX_HEADER_LIST_SIZE: MAX_HEADER_BYTES}
 _CONNECTION_WINDOW: Final = 16 * 2**20
-"""It is refilled on arrival. Only the windows of streams apply backpressure, so that no stream can block another."""
+"""Flow control window of the whole connection, which is refilled as data arrives.
+
+Only the windows of streams apply backpressure, so that no stream can block another.
+"""
 _REFILL_BYTES: Final = _CONNECTION_WINDOW // 4
 _SINGLE_REQUEST_SIZES: Final = range(2 * HEAD_BYTES, frames.DEFAULT_FRAME_BYTES)
 _MAX_HEADER_FRAMES: Final = 64
 _PORTION_WORK: Final = 512
 _ITEMS_PER_WORK: Final = 16
-"""Number of bytes to decode or streams to visit that take about as long as a frame."""
+"""Number of header bytes to decode, or of streams to visit, that count as one frame in `Receiver.work`."""
 _pack_head: Final = frames.HEAD.pack
 _unpack_head: Final = frames.HEAD.unpack_from
 
@@ -39,7 +42,10 @@ class Receiver(Generic[Request]):
         self.has_settings = False
         self.last_stream_id = 0
         self.work = 0
-        """Effort of the current portion, in frames. Listeners add theirs."""
+        """Work done in the current call of `receive`, in units of one frame.
+
+        Listeners add their own work. When it reaches a limit, `receive` returns, so that other tasks can run.
+        """
         self.overhead_frames = 0
         """Number of frames that have not advanced any call. The owner may reset it."""
         self._sender = sender
@@ -50,14 +56,17 @@ class Receiver(Generic[Request]):
         self._used_window = 0
         self._fragments: list[bytes] = []
         self._fragmented = (0, 0)
-        """Flags and stream of the HEADERS frame that has begun `_fragments`."""
+        """Flags and stream ID of the HEADERS frame whose header block is being collected in `_fragments`."""
         self._final_stream_id = MAX_31_BITS
         settings = _SETTINGS | {frames.MAX_CONCURRENT_STREAMS: max_streams}
         sender.send_frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*item) for item in settings.items()))
         sender.send_frame(frames.WINDOW_UPDATE, 0, 0, (_CONNECTION_WINDOW - frames.DEFAULT_WINDOW).to_bytes(4))
 
     def receive(self, data: bytes, listener: ConnectionListener[Request]) -> bool:
-        """Process a portion of the input. Returns whether to call again, which needs no new data. Raises `Http2Error`."""
+        """Process a limited portion of the input.
+
+        Return True if the caller should call again, even without new data. Raises `Http2Error`.
+        """
         data = self._unread + (self._skip_preface(data) if self._missing_preface else data)
         position, size = 0, len(data)
         self.work = 0
@@ -124,7 +133,10 @@ class Receiver(Generic[Request]):
         return data[len(expected) :]
 
     def _find_stream(self, stream_id: int) -> Stream | None:
-        """Return the stream, or None if it is closed. The client may not know that yet."""
+        """Return the stream, or None if it is closed.
+
+        A client may still send frames for a stream that the server has closed.
+        """
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise Http2Error(f"stream {stream_id} has not been opened")
         return self._streams.get(stream_id)

@@ -29,7 +29,7 @@ from .frames import (
 from .headers import DISABLE_TABLE
 
 _PORTION_BYTES: Final = 512 * 1024
-"""Amount of DATA in one result of `take_output`."""
+"""Maximum amount of DATA in one result of `take_output`."""
 _pack_head: Final = HEAD.pack
 
 
@@ -50,7 +50,10 @@ class Stream(msgspec.Struct, eq=False):
     has_request_ended: bool = False
     receive_window: int = DEFAULT_WINDOW
     send_credit: int = 0
-    """Send window minus the client's initial window, which can change at any time."""
+    """The stream's send window minus the client's initial window size.
+
+    The difference is stored because the client can change the initial size at any time.
+    """
     unsent: deque[bytes | memoryview] | None = None
     unsent_bytes: int = 0
     trailers: bytes | None = None
@@ -201,7 +204,10 @@ class Sender:
 
 @lru_cache(maxsize=1024)
 def _lay_out_response(headers: int, data: int, trailers: int) -> tuple[Callable[..., bytes], bytes, bytes, bytes]:
-    """Return a function that packs three frames of these sizes, and the start of each up to its stream."""
+    """Return a function that packs the three frames of a response with these sizes.
+
+    Also return the start of each frame's header, up to the stream ID.
+    """
     return (
         Struct(f">5sI{headers}s5sI{data}s5sI{trailers}s").pack,
         _pack_head(headers << 8 | HEADERS, END_HEADERS, 0)[:5],
