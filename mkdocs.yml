@@ -77,6 +77,7 @@ nav:
           - envoy.md
           - gateways.md
           - transparent-proxy.md
+          - mesh-certificates.md
           - vault.md
       - Other interfaces:
           - ui.md
@@ -111,6 +112,10 @@ nav:
       - configuration.md
       - compatibility.md
       - divergences.md
+      - dns-reference.md
+      - access-control-reference.md
+      - datacenters-reference.md
+      - troubleshooting-reference.md
       - etcd-reference.md
       - HTTP:
           - http-reference.md

@@ -304,7 +304,7 @@ Access control:
   acl.initial_tokens.agent: Secret of a token for `acl.tokens.agent`, which the leader of a new cluster creates.
   acl.initial_tokens.dns: Secret of a token for `acl.tokens.dns`, which the leader of a new cluster creates.
   acl.initial_tokens.metrics: Secret of a token for Prometheus, which the leader of a new cluster creates.
-  audit.enabled: Whether the agent [records each HTTP request](access-control.md#record-who-did-what).
+  audit.enabled: Whether the agent [records each HTTP request](access-control.md#write-an-audit-log).
   audit.sink: Files of the audit log and their rotation, by name.
 
 TLS:

@@ -101,7 +101,7 @@ class Rights(Watchers):
             self._rollbacks, self._revoked_at = count, dict.fromkeys(self._revoked_at, math.inf)
 
     def _find_delay(self, *, is_cached_remotely: bool) -> float:
-        """Return the time for which docs/access-control.md lets a revoked right work."""
+        """Return the time for which docs/access-control-reference.md lets a revoked right work."""
         of_tokens = 0 if self.fleet.replicates_tokens else 2 * self.fleet.token_ttl_seconds
         return _REVOCATION_SECONDS + of_tokens + (_REMOTE_CACHE_SECONDS if is_cached_remotely else 0)
 
