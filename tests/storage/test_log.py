@@ -4,6 +4,7 @@ import sqlite3
 import threading
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,7 +13,7 @@ from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.storage import checkpoints
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch
-from discovery.storage.log import COMPACTION_STEP, COMPACTION_STEP_BYTES
+from discovery.storage.log import COMPACTION_STEP, COMPACTION_STEP_BYTES, PAGE_SIZE
 from tests.storage.rig import SERVER, entries, entry, meta, open_log, read_log
 
 
@@ -21,6 +22,23 @@ def test_new_log_is_empty(tmp_path: Path) -> None:
     assert log.entries == []
     assert log.base_index == 0
     assert log.hard_state == HardState(0, "")
+
+
+def test_page_layout_does_not_depend_on_sqlite_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = sqlite3.connect
+
+    def connect_with_larger_pages(*args: Any, **kwargs: Any) -> sqlite3.Connection:
+        database: sqlite3.Connection = connect(*args, **kwargs)
+        database.execute(f"PRAGMA page_size = {2 * PAGE_SIZE}")
+        return database
+
+    monkeypatch.setattr(sqlite3, "connect", connect_with_larger_pages)
+    store = open_log(tmp_path)
+    store.close()
+    with closing(connect(store.path)) as database:
+        assert database.execute("PRAGMA page_size").fetchone() == (PAGE_SIZE,)
+        assert database.execute("PRAGMA auto_vacuum").fetchone() == (0,)
+        assert dict(database.execute("SELECT name, rootpage FROM sqlite_master")) == {"entries": 2, "state": 3, "meta": 4}
 
 
 def test_reopened_log_has_entries_term_and_vote(tmp_path: Path) -> None:

@@ -300,6 +300,7 @@ class LogStore:
         self.is_shrinking = True
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
             copy.execute(f"PRAGMA page_size = {self._database.execute('PRAGMA page_size').fetchone()[0]}")
+            copy.execute("PRAGMA auto_vacuum = NONE")
             for statement in SCHEMA:
                 copy.execute(statement)
             copy.execute("ATTACH ? AS stored", (str(self.path),))
@@ -431,6 +432,9 @@ class LogStore:
 
         Without secure deletion, compaction needs little space. With it, SQLite would write zeros over all deleted entries.
         """
+        # `damaged_log` relies on this layout, and a build of SQLite may have other defaults. Only an empty file can change it.
+        self._database.execute(f"PRAGMA page_size = {PAGE_SIZE}")
+        self._database.execute("PRAGMA auto_vacuum = NONE")
         synchronous = "OFF" if self._is_temporary else "FULL"
         for setting in (f"synchronous = {synchronous}", "journal_mode = WAL", "wal_autocheckpoint = 0", "secure_delete = OFF"):
             self._database.execute(f"PRAGMA {setting}")
