@@ -26,12 +26,12 @@ BOTH: Final = (_V4, _V6)
 
 
 def selectable_families(query_type: int) -> Families:
-    """Return the families from which an address is selected for a query of this type."""
+    """Return the address families (IPv4, IPv6) among which a node's or service's address is chosen for this query type."""
     return (_V4,) if query_type == A else (_V6,) if query_type == AAAA else BOTH
 
 
 def returned_families(query_type: int) -> Families:
-    """Return the families that a response to a query of this type may contain."""
+    """Return the address families (IPv4, IPv6) that may appear as answers to a query of this type."""
     return selectable_families(query_type) if query_type in (A, AAAA, ANY) else ()
 
 
@@ -52,15 +52,15 @@ def format_address(address: bytes) -> str:
 
 
 def select_node_address(node: Node, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
-    """Return an IP address of one of `families` as text and as bytes: a WAN address with `use_wan`, else a LAN address.
+    """Return the node's address in one of `families`, as text and as bytes. Prefer its WAN address if `use_wan` is set.
 
-    The bytes are empty for a host name. Both are empty if the node has no such address.
+    If the address is a host name, the bytes are empty. If the node has no suitable address, both values are empty.
     """
     return _select_address(node.address, node.tagged_addresses, families, use_wan=use_wan)
 
 
 def select_service_address(service: NodeService, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
-    """Return the address of a service, like `select_node_address`."""
+    """Return the service's own address in one of `families`, as text and as bytes. Both are empty if it has none."""
     if not service.address and not service.tagged_addresses:
         return "", b""
     return _select_address(service.address, remove_ports(service.tagged_addresses), families, use_wan=use_wan)

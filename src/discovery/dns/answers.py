@@ -78,7 +78,7 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
     rcode: int = NOERROR
     authoritative: bool = True
     recursion_available: bool = False
-    """Whether the response has the RA flag even if no recursors are configured."""
+    """Whether to set the response's flag "recursion available" (RA) even if no recursors are configured."""
     authority: tuple[Record, ...] = ()
     additional: tuple[Record, ...] = ()
     """Additional records that do not belong to a group."""
@@ -87,7 +87,10 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
     max_groups: int = 0
     """Maximum number of groups in a response. 0: no limit."""
     allow_partial: bool = False
-    """Whether clients can use a response that lacks some of the groups. If not, such a response always has the TC flag."""
+    """Whether a response is still useful if some record groups do not fit into it, as with a subset of a service's instances.
+
+    If not, an incomplete response always has the truncation flag (TC).
+    """
     subnet_scoped: bool = False
     """Whether the records were selected for the client's subnet (RFC 7871)."""
 
@@ -98,7 +101,10 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DatacenterView(msgspec.Struct, frozen=True):
-    """Datacenter that was queried, with the names and the kind of addresses that responses use for it."""
+    """Queried datacenter and DNS zone.
+
+    It builds the names of nodes and services for a response, and selects LAN or WAN addresses.
+    """
 
     zone: Name
     datacenter: str
@@ -174,7 +180,7 @@ def metadata_records(name: Name, node: Node, ttl: int) -> tuple[Record, ...]:
 
 
 def build_node_records(query: Query, node: Node, view: DatacenterView, options: DnsOptions) -> RecordSet:
-    """Return the records of a node. An alias comes first, and is not resolved."""
+    """Return the records of a node. If its address is a host name, the first record is a CNAME, which the caller must resolve."""
     ttl = to_ttl(options.node_ttl)
     records = () if query.type == TXT and node.meta else _node_address_records(query, node, view, ttl)
     if query.type not in (ANY, TXT) and not (query.type in (A, AAAA) and options.enable_additional_node_meta_txt):
@@ -199,7 +205,7 @@ def _group_each(records: Sequence[Record]) -> list[RecordGroup]:
 
 
 def _parse_host_name(text: str) -> Name:
-    """Return an empty name if `text` is not a host name."""
+    """Parse `text` as a DNS name. If it is not a valid host name, log a warning and return an empty name."""
     try:
         return parse_name(text)
     except ValueError:
@@ -217,13 +223,16 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
     address: bytes
     host: Name
     is_node_address: bool
-    """Whether `address` is the node's main address, so that the node's name stands for it."""
+    """Whether `address` is the node's main address. An SRV record can then use the node's DNS name as its target."""
     identity: object
-    """Equal for two endpoints if a response contains only one of them."""
+    """Key for removing duplicates: of several endpoints with the same identity, a response contains only the first."""
 
 
 def filter_healthy(instances: Sequence[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
-    """Return the instances without a critical check, or those with passing checks only. Checks of the node count too."""
+    """Return the instances without a critical check.
+
+    With `only_passing`, also omit those with a warning. Node checks count too.
+    """
     healthy = []
     for instance in instances:
         for check in instance.checks:
@@ -235,7 +244,7 @@ def filter_healthy(instances: Sequence[CheckServiceNode], *, only_passing: bool)
 
 
 def find_endpoints(query: Query, instances: Sequence[CheckServiceNode], view: DatacenterView) -> list[Endpoint]:
-    """Return the endpoint of each instance that has one for a response to `query`."""
+    """Return the address or host name of each instance. Skip instances that have none that suits the type of `query`."""
     families = selectable_families(query.type)
     return [endpoint for instance in instances if (endpoint := _find_endpoint(query, instance, view, families))]
 
@@ -292,7 +301,7 @@ def build_service_groups(
 def build_service_records(
     query: Query, endpoints: Sequence[Endpoint], groups: Sequence[RecordGroup], options: DnsOptions, *, shuffled: bool
 ) -> RecordSet:
-    """Return the records for a service or a prepared query. `groups` are those of `endpoints`."""
+    """Return the record set for a service or a prepared query. `groups` has the records that were built for `endpoints`."""
     max_groups = 0
     if query.type != SRV:
         max_groups = 1 if endpoints and endpoints[0].host else options.a_record_limit

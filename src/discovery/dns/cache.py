@@ -1,9 +1,11 @@
 """Cache of encoded DNS responses.
 
-Clients repeat their queries byte for byte, except for the id. For each query the cache stores several variants of the response
-and returns them in rotation, so that clients still see the instances in random order. It encodes new variants every second: this
-spreads the load over more instances than one set of variants contains. For most variants
-the records need not be encoded again (`shuffled_response.py`), so that names that are seldom queried are served fast as well.
+Clients repeat their queries byte for byte, except for the id. For each query the cache stores several *variants* of the response,
+each with the instances in a different random order, and returns them in rotation. It encodes new variants every second, because
+one set of variants may not contain all instances, and the load should reach all of them.
+
+Most variants are assembled from records that are already encoded (`shuffled_response.py`). So a name is served fast even if it is
+queried so seldom that each query needs a new variant.
 """
 
 import math
@@ -15,20 +17,24 @@ from discovery.model.delegate import Watch
 
 MAX_VARIANTS: Final = 16
 MAX_LONG_VARIANTS: Final = 4
-"""Variants of responses longer than `LONG_RESPONSE_BYTES`: these are slow to encode, and contain most instances anyway."""
+"""Maximum number of cached variants (record orders) of a response that is longer than `LONG_RESPONSE_BYTES`.
+
+Such responses are slow to encode, and each one contains most instances anyway.
+"""
 LONG_RESPONSE_BYTES: Final = 4096
 VARIANT_AGE_SECONDS: Final = 1.0
-"""Time after which the variants are encoded again."""
+"""Time after which the cached variants of a response are replaced by variants with new random record orders."""
 MAX_AGE_SECONDS: Final = 5.0
-"""Time after which the catalog is read again even without a change, because a server without a leader sees no changes."""
+"""Maximum age of a cached response, even if no change is seen. A server without a leader would otherwise cache it forever."""
 _ENTRY_OVERHEAD_BYTES: Final = 512
 """Approximate size of an entry without its responses."""
 
 
 class CachedResponse:
-    """Variants of the response to one query. `build` encodes a new one. `example` is the first one, with an id.
+    """Cached response to one query, in several variants that differ in the order of their records.
 
-    The response is valid until the time `valid_until`. With `leader_only` it is valid only while this server is the leader.
+    `build` encodes a new variant. `example` is an encoded response, including its id. The entry is valid until `watch` fires or
+    the time `valid_until` is reached. With `leader_only`, it is valid only while this server holds the leader's lease.
     """
 
     __slots__ = (
@@ -65,7 +71,7 @@ class CachedResponse:
         self.valid_until = valid_until
 
     def next_variant(self, now: float) -> bytes:
-        """Return a response without its id."""
+        """Return the next variant of the response, without the two bytes of the query id."""
         if now >= self._variants_valid_until:
             self._variants.clear()
             self._variants_valid_until = now + VARIANT_AGE_SECONDS

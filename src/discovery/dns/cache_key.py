@@ -29,12 +29,15 @@ class NormalizedQuery(NamedTuple):
     name: bytes
 
     def has_name(self, name: Name) -> bool:
-        """Return whether the query contains `name` in full. It may contain a compression pointer instead."""
+        """Return whether the query spells out `name` label by label, without a compression pointer."""
         return self.name == encode_name(name)[:-1]
 
 
 def normalize_query(packet: bytes, *, ignore_case: bool = True) -> NormalizedQuery | None:
-    """Return None if the response must not be cached: the query has an unusual structure, or contains the client's subnet."""
+    """Return the cache key of a DNS query, which omits its id, its EDNS options and, with `ignore_case`, the case of its name.
+
+    Return None if the response must not be cached, because the query has an unusual structure or contains the client's subnet.
+    """
     counts = packet[_RECORD_COUNTS]
     end = packet.find(0, HEADER.size)
     rest = end + 1 + _TYPE_AND_CLASS_BYTES

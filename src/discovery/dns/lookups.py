@@ -1,10 +1,33 @@
-"""Resolution of DNS queries: reads the catalog, and calls recursors for host names of other zones.
+"""Resolution of DNS queries: reads the catalog, and calls recursors for host names in other zones.
 
-Lookups are stale by default (`allow_stale`): any server may respond, unless its last contact with the leader is older than
-`max_stale`. If the catalog cannot be read, the response is SERVFAIL, never NXDOMAIN, because resolvers would cache that.
+Finding the records of a healthy service is easy. The hard part is the response when there are none, because resolvers cache
+negative responses and draw conclusions from them.
 
-A name is NXDOMAIN only if no name below it exists (RFC 8020), and negative responses have the SOA record of their zone
-(RFC 2308). The last name in a chain of aliases determines the response code (RFC 6604).
+Terms:
+
+- A *lookup* is the meaning of a name, such as "the healthy instances of `web`" (`names.py`).
+- A *zone* is a domain that this agent answers for, such as `consul.`. A *recursor* is another DNS server, for all other names.
+- An *alias* is a CNAME record. A node or instance gets one if its address is a host name.
+- *NXDOMAIN* says that a name does not exist, and neither does any name below it (RFC 8020). *No data* (NOERROR without records)
+  says only that the name has no records of the queried type.
+
+The rules:
+
+- A name is NXDOMAIN only if no name below it exists. Negative responses have the SOA record of their zone (RFC 2308).
+- If the catalog cannot be read, the response is SERVFAIL, never NXDOMAIN, because resolvers would cache NXDOMAIN.
+- Aliases are followed, through the catalog or the recursors. The last name of the chain decides the response code (RFC 6604).
+- Reads are stale by default (`allow_stale`): any server may reply. If its last contact with the leader is older than `max_stale`,
+  the read is repeated at the leader.
+
+Example: `web` has the tag `eu.v2`, and a client wants `eu.v2.web.service.consul`. Its resolver asks for one more label at a time.
+
+1. The resolver gets to `v2.web.service.consul`, which means the instances of `web` with the tag `v2`. The catalog has none.
+2. A second read gets all instances of `web`. The tag `eu.v2` ends with `.v2`, so a name below the queried one exists.
+3. The response is "no data". It may be cached in this agent until the result of either read changes.
+4. The resolver continues with `eu.v2.web.service.consul`, and gets the addresses.
+
+Responding with NXDOMAIN whenever there are no records would not work: the resolver would stop at step 1, and tell its client that
+the full name does not exist.
 """
 
 import asyncio
@@ -106,13 +129,16 @@ _limited_log = RateLimitedLog(logging.getLogger(__name__))
 STALE_AFTER_NS: Final = 5 * 10**9
 """Nanoseconds since the last contact with the leader, above which a reply counts as stale."""
 MAX_ALIASES: Final = 16
-"""Length of a chain of aliases."""
+"""Maximum length of a chain of aliases (CNAME records). A longer chain results in SERVFAIL."""
 _MAX_TRIED_ALIASES: Final = 3
-"""Instances of a service that are tried for one response while their host names do not exist."""
+"""Maximum number of instances whose host names are tried for one response. The next is tried if a host name does not exist."""
 _MAX_RESOLVED_HOSTS: Final = 16
-"""Host names that are resolved for one response."""
+"""Maximum number of host names that are resolved for one response."""
 _PANIC_CACHE_SECONDS: Final = 1.0
-"""Lifetime of a cached response with unhealthy instances. Their metric must continue to rise, and the cache does not count."""
+"""Maximum time to cache a response that includes unhealthy instances because of the service's panic threshold.
+
+It is short because cache hits do not increment the panic metric, which must keep rising while the condition lasts.
+"""
 
 MetaT = TypeVar("MetaT", bound=QueryMeta)
 
@@ -127,7 +153,7 @@ class LookupResult(msgspec.Struct, frozen=True):
     watch: Watch | None = None
     valid_seconds: float = 0.0
     is_forwarded: bool = False
-    """Whether recursors may know more about the name."""
+    """Whether the query may also be forwarded to the recursors, as for a reverse name that the catalog does not have."""
 
 
 class _WatchPair(msgspec.Struct, frozen=True):
@@ -267,7 +293,7 @@ class Resolver:
         return LookupResult(record_set, watch, valid_seconds)
 
     async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
-        """Return the address, or no records. As in Consul, an unknown name is not NXDOMAIN."""
+        """Return the virtual IP of a service. As in Consul, an unknown service gets an empty response instead of NXDOMAIN."""
         if lookup.datacenter not in ("", self._datacenter):
             # In this datacenter, the same address belongs to another service.
             return LookupResult(NOT_FOUND)
@@ -342,7 +368,10 @@ class Resolver:
         return LookupResult(replace(record_set, subnet_scoped=True))
 
     async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
-        """Return whether the name of a prepared query may end with the labels of `lookup`."""
+        """Return whether a prepared query may exist whose DNS name lies below the queried name.
+
+        The response is then not NXDOMAIN.
+        """
         name, _, last = lookup.query.rpartition(".")
         if last.startswith("_") and not name:
             return True
@@ -374,7 +403,10 @@ class Resolver:
         *,
         shuffled: bool,
     ) -> tuple[RecordSet, bool]:
-        """Return the records, and whether they contain resolved host names, which no watch covers."""
+        """Return the records for `instances`, and whether host names were resolved for them.
+
+        If so, the response must not be cached, because no watch reports a change of those names.
+        """
         candidates: list[Endpoint] = []
         async for batch in in_batches(instances):
             candidates += find_endpoints(query, batch, view)
@@ -410,7 +442,10 @@ class Resolver:
         return LookupResult(record_set, watch, valid_seconds)
 
     async def _resolve_datacenter(self, datacenter: str) -> LookupResult:
-        """Return no records. Raises `DiscoveryError` only if the datacenter is unknown."""
+        """Return an empty response for a name such as `service.dc2.consul`.
+
+        Raise `DiscoveryError` if the datacenter is unknown.
+        """
         try:
             _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter))
         except DiscoveryError as error:
@@ -432,7 +467,7 @@ class Resolver:
         return LookupResult(build_pointer_records(query, targets, ttl) if query.type in (PTR, ANY) else NO_DATA)
 
     async def _names_of_address(self, address: bytes, view: DatacenterView) -> tuple[list[Name], int]:
-        """Return the name of the node with this address, or else those of the services with this service address, and a TTL."""
+        """Return the DNS name of the node with this IP address, or else the names of the services with it, and their TTL."""
         reply, _, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(**self._query_options("")))
         for node in reply.nodes or ():
             if pack_address(node.address) == address:
@@ -449,7 +484,10 @@ class Resolver:
         return bool(self._recursors or self._zones.find(host))
 
     async def _resolve_alias(self, query: Query, result: LookupResult, client: str) -> LookupResult:
-        """Add the records of the target to a result that begins with an alias. No watch covers them, so they are not cached."""
+        """Resolve the CNAME record with which `result` begins, and add its target's records.
+
+        The extended result has no watch and is not cached, because nothing reports a change of the target.
+        """
         record_set = result.record_set
         # Each instance of a service has its own alias. A node has one, and its other groups are metadata.
         aliases = [group.records[0] for group in record_set.groups if group.records[0].type == CNAME]
@@ -476,7 +514,10 @@ class Resolver:
         return dict(zip(resolvable, records, strict=True))
 
     async def _resolve_host(self, host: Name, client: str) -> list[Record]:
-        """Return the addresses of both families and the aliases that lead to them, for a response that is valid without them."""
+        """Return the IPv4 and IPv6 address records of `host`, with the aliases that lead to them.
+
+        Return an empty list if the name cannot be resolved, because the caller's response is valid without these records.
+        """
 
         async def resolve(query: Query) -> list[Record]:
             try:
@@ -492,9 +533,10 @@ class Resolver:
         return ipv4 + [record for record in ipv6 if record.type == AAAA] if has_same_end else ipv4 or ipv6
 
     async def _follow_aliases(self, query: Query, response: Response, client: str) -> Response:
-        """Return the chain of aliases that begins in `response` to `query`, and the response for its last name.
+        """Follow the CNAME records in `response` to their end.
 
-        What recursors say about names within the zones is ignored. Source: RFC 1034, section 4.3.2.
+        Return a response with the whole chain and the last name's records. Names within the agent's zones are always looked up in
+        the catalog, even if a recursor has supplied records for them. Source: RFC 1034, section 4.3.2.
         """
         name = lowercase(query.name)
         aliases: dict[Name, Record] = {}
@@ -512,7 +554,10 @@ class Resolver:
         return replace(response, answer=list(aliases.values()))
 
     async def _ask(self, query: Query, client: str) -> Response:
-        """Return the response of the catalog or of a recursor. It is empty if the client must resolve the name itself."""
+        """Resolve one name: in the catalog if it is within the agent's zones, and otherwise at a recursor.
+
+        If no recursor can be used, return an empty response, so that the client resolves the name itself.
+        """
         if self._zones.find(query.name):
             record_set = (await self._look_up(query, classify(query.name, self._zones), client)).record_set
             groups = self._rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
@@ -545,7 +590,10 @@ def _join_watches(first: Watch | None, second: Watch | None) -> Watch | None:
 
 
 async def _has_name_below(instances: Sequence[CheckServiceNode], lookup: ServiceLookup) -> bool:
-    """Return whether a tag with dots or a named port forms a name below that of `lookup`."""
+    """Return whether a DNS name exists below that of `lookup`, because of a named port or a tag with dots.
+
+    For example, the tag `eu.v2` creates `eu.v2.web.service.consul`, which is below `v2.web.service.consul`.
+    """
     suffix = fold(f".{lookup.port_name}.port" if lookup.port_name else f".{lookup.tag}")
     async for batch in in_batches(instances):
         for instance in batch:
@@ -556,5 +604,8 @@ async def _has_name_below(instances: Sequence[CheckServiceNode], lookup: Service
 
 
 def _matches_several_labels(query: PreparedQuery) -> bool:
-    """Return whether a template expects a dot in the names that it matches. Any name may then be the end of one of them."""
+    """Return whether `query` is a template that matches names with dots.
+
+    Any queried name may then have a matching name below it.
+    """
     return bool(query.template.type) and ("." in query.name or "\\." in query.template.regexp or "[.]" in query.template.regexp)

@@ -19,7 +19,7 @@ from .wire import Response, lowercase
 
 
 class NodeLookup(msgspec.Struct, frozen=True):
-    """Node. In all lookups an empty `datacenter` means the agent's own."""
+    """Lookup of a node by name. In this and all other lookups, an empty `datacenter` means the agent's own."""
 
     node: str
     datacenter: str = ""
@@ -57,10 +57,11 @@ class AddressLookup(msgspec.Struct, frozen=True):
 
 
 class ReverseLookup(msgspec.Struct, frozen=True):
-    """Name below `in-addr.arpa` or `ip6.arpa`. `address` has 4 or 16 bytes, or none unless the name is a complete address.
+    """Lookup of a name below `in-addr.arpa` or `ip6.arpa`. `address` has 4 or 16 bytes, or is empty if the name is incomplete.
 
-    `network` is the longest part of the name that stands for a network. It serves as the zone: the agent does not know which zone
-    a resolver sends to it, and resolvers reject an SOA record above that zone.
+    `network` is the longest suffix of the name that stands for a network, such as `2.0.192.in-addr.arpa`. It is used as the zone
+    in the SOA record: the agent does not know which reverse zone a resolver forwards to it, and resolvers reject an SOA record
+    above that zone.
     """
 
     address: bytes
@@ -68,7 +69,7 @@ class ReverseLookup(msgspec.Struct, frozen=True):
 
 
 class AliasLookup(msgspec.Struct, frozen=True):
-    """Name outside the zones, for which a recursor returned `response` with an alias into the zones."""
+    """Lookup of an external name that a recursor has resolved (`response`) to a CNAME within the agent's own zones."""
 
     response: Response
 
@@ -213,7 +214,7 @@ def _parse_address_name(subject: Name) -> Lookup:
 
 
 def _parse_hex(digits: bytes) -> bytes:
-    """Return empty bytes if `digits` is not an even number of hexadecimal digits."""
+    """Decode hexadecimal `digits` to bytes. Return empty bytes if they are invalid or their number is odd."""
     try:
         return bytes.fromhex(digits.decode()) if digits.isalnum() else b""
     except ValueError:

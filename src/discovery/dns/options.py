@@ -11,7 +11,7 @@ _DNS_PORT = 53
 
 
 class DnsOptions(DnsConfig, frozen=True, kw_only=True):
-    """The section `dns_config` with the other options that apply until the next `reconfigure`. Durations are in seconds."""
+    """The section `dns_config`, plus the top-level options that affect DNS. A reload replaces them. Durations are in seconds."""
 
     domain: str = "consul."
     alt_domain: str = ""
@@ -21,12 +21,12 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
     token: str = ""
     """ACL token for catalog reads."""
     max_cached_responses: int = 8192
-    """Queries whose responses are cached, for UDP and TCP each. 0: no cache."""
+    """Maximum number of cached responses, for UDP and TCP each. 0 disables the cache."""
     max_cached_bytes: int = 16 * 1024 * 1024
     max_recursor_sockets: int = 1024
-    """Sockets that may wait for recursors. One client can use a quarter of them."""
+    """Maximum number of sockets that wait for a recursor's response. One client can use a quarter of them."""
     max_tcp_connections: int = 1024
-    """Connections of clients over TCP. A reload does not change this limit."""
+    """Maximum number of TCP connections from clients. A reload does not change this limit."""
 
     @property
     def allows_stale_reads(self) -> bool:
@@ -35,7 +35,7 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
 
     @property
     def survives_outages(self) -> bool:
-        """Whether lookups get earlier replies while the catalog cannot be read."""
+        """Whether DNS queries are answered from earlier catalog replies while the catalog cannot be read."""
         return self.use_cache or self.serve_stale_for > 0
 
     def find_udp_limit(self, client: str) -> int:

@@ -42,9 +42,12 @@ _limited_log = RateLimitedLog(_log)
 Address = tuple[str, int]
 
 MAX_WAITING: Final = 2048
-"""Client queries that may wait for recursors. The limit of the server for all lookups is higher, so that others are possible."""
+"""Maximum number of client queries that wait for recursors.
+
+It is below the DNS server's limit for all lookups, so that slow recursors leave capacity for lookups in the catalog.
+"""
 _CATALOG: Final = "catalog"
-"""Client of the queries for host names in the catalog."""
+"""Client name under which the limits count the agent's own queries, which resolve host names from the catalog."""
 RANDOM: Final = "random"
 
 
@@ -104,9 +107,10 @@ class Recursors:
             task.cancel()
 
     async def _share(self, query: bytes, client: str, *, tcp: bool) -> bytes | None:
-        """Return the response to a query without id. Equal queries share one attempt. Raises `TooManyQueries`.
+        """Forward `query`, which lacks its id, and return the response, or None if no recursor has one. Raise `TooManyQueries`.
 
-        This also ends loops between agents that are recursors of each other.
+        Identical concurrent queries share one attempt. This also stops a query from circling between two agents that use each
+        other as recursors.
         """
         if not self._waiting.acquire(client):
             raise self._refuse(client)

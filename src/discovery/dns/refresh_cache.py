@@ -1,12 +1,12 @@
 """Cache of replies from other servers, kept up to date with blocking queries.
 
-Replies from the agent's own store or from a view have a watch. Others have none: those from other datacenters, and at a client
-agent those about nodes or from servers without subscriptions. Without a cache each DNS query would wait for that server. When a
-lookup is repeated, the cache therefore keeps a blocking query for it open, and its reply is valid until that returns a new one.
+A reply from the agent's own store, or from a client agent's subscription to a service, comes with a watch that reports changes,
+so the DNS response can be cached. Other replies have no watch: those from other datacenters, and at a client agent those about
+nodes or from servers without subscriptions. Each such DNS query would have to wait for a server.
 
-The blocking queries are short, so that the cache notices within `MAX_SILENCE_SECONDS` that the server does not respond.
-
-Only stale reads (Consul's default for DNS) are cached, because their replies may be slightly out of date anyway.
+So when a lookup is repeated, this cache keeps a blocking query open for it. The reply is valid until that query returns a new
+one. The blocking queries are short, so that the cache notices within `MAX_SILENCE_SECONDS` that the server does not respond. Only
+stale reads (Consul's default for DNS) are cached, because their replies may be slightly out of date anyway.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from .interfaces import Catalog, CatalogReply, QueryT
 
 CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES, INTERNAL_VIRTUAL_IP})
 REPEAT_SECONDS: Final = 1.0
-"""Maximum time between two equal lookups after which the reply is cached."""
+"""A reply is cached only if the same lookup occurs twice within this time."""
 IDLE_SECONDS: Final = 10.0
 """Time without lookups after which the cache drops a reply."""
 WAIT_SECONDS: Final = 2.0
@@ -37,7 +37,7 @@ _GRACE_SECONDS: Final = 1.0
 MAX_SILENCE_SECONDS: Final = WAIT_SECONDS * 17 / 16 + _GRACE_SECONDS
 """Time without a response after which a reply is invalid. Servers extend the wait by up to a sixteenth."""
 _PACING: Final = Pacing(unchanged_seconds=0.05)
-"""A reply counts as current during a pause, so that is short."""
+"""Pauses between the blocking queries that refresh a reply. They are short, because a change during a pause is noticed late."""
 MAX_CACHED_REPLIES: Final = 512
 _MAX_RECENT_LOOKUPS: Final = 2048
 
@@ -55,7 +55,7 @@ def _list_rows(reply: QueryMeta) -> list[object]:
 
 
 class Validity:
-    """Watch of a cached reply."""
+    """Watch for a cached reply. `fired` becomes true when the reply is outdated or is no longer refreshed."""
 
     __slots__ = ("fired",)
 
@@ -149,7 +149,10 @@ class RefreshCache:
     async def _await_change(
         self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions, index: int
     ) -> int | None:
-        """Execute one blocking query, and return its index. None: the lookup is unused, or a view answers it from now on."""
+        """Refresh a cached reply with one blocking query, and return the new index.
+
+        Return None to stop refreshing: the reply is no longer used, or the agent's subscription to the service now provides it.
+        """
         if self._clock() - lookup.last_used >= IDLE_SECONDS:
             return None
         cached = lookup.cached

@@ -97,7 +97,7 @@ def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
 
 
 def _select_groups(record_set: RecordSet, limits: Limits, rng: random.Random) -> tuple[Sequence[RecordGroup], bool]:
-    """Return the groups for one response, and whether these are all groups that `max_groups` allows."""
+    """Choose the record groups for one response. Also return whether `limits` has let all groups in, up to `max_groups`."""
     available = min(len(record_set.groups), record_set.max_groups or len(record_set.groups))
     count = min(available, limits.max_answers) if record_set.allow_partial else available
     groups = sample(record_set.groups, count, rng) if record_set.shuffled else record_set.groups[:count]

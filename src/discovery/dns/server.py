@@ -75,10 +75,13 @@ _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
 _CACHEABLE: Final = (NodeLookup, ServiceLookup, VirtualLookup, ZoneApex, NoData)
-"""Lookups whose response does not depend on the client. `AddressLookup` is missing, because it is faster than the cache."""
+"""Kinds of lookups whose responses are cached, because they do not depend on the client.
+
+`AddressLookup` is not listed, because computing its response is faster than using the cache.
+"""
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096
-"""Lookups in progress. Further queries get SERVFAIL at once."""
+"""Maximum number of lookups in progress. Further queries get SERVFAIL at once."""
 
 
 class ServeStaleResolver:
@@ -93,7 +96,7 @@ class ServeStaleResolver:
         self._ttl = ttl
         self._clock = clock
         self._recheck_at: BoundedMap[Hashable, float] = BoundedMap(MAX_REPLIES)
-        """Time until which stale data is used at once, by the source that has failed."""
+        """Time until which stale data is served without a new read, by the datacenter or name whose lookup has failed."""
 
     async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
         # Other names are sources of their own, because a prepared query or an alias may have failed in any datacenter.
@@ -138,9 +141,12 @@ class _Configuration(msgspec.Struct, frozen=True):
     recursors: Recursors
     resolver: Resolver | ServeStaleResolver
     udp_cache: ResponseCache
-    """Responses over UDP for all clients whose size limit they do not exceed."""
+    """Cache of UDP responses that were built for the highest size limit.
+
+    A client gets one only if it fits the client's own limit.
+    """
     reduced_udp_cache: ResponseCache
-    """Responses over UDP for clients with a size limit that the response in `udp_cache` exceeds."""
+    """Cache of shortened UDP responses, for clients whose size limit is too low for the response in `udp_cache`."""
     tcp_cache: ResponseCache
     lowest_udp_limit: int
     """Size in bytes up to which responses over UDP may be sent to all clients."""
@@ -175,7 +181,7 @@ class DnsServer:
         self._delegate = delegate
         self._identities = identities
         self._permissions = ""
-        """Permissions with which the cached responses were created."""
+        """Key that identifies the permissions that the DNS token had when the cached responses were created."""
         self._clock = runtime.current().clock
         self._refresh_cache = RefreshCache(delegate, self._clock.monotonic, datacenter)
         self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic)
@@ -322,7 +328,10 @@ class DnsServer:
             return False
 
     async def _update_permissions(self) -> None:
-        """Clear all caches if the permissions of the token for lookups have changed. Servers decide about the lookups."""
+        """Clear all caches if the permissions of the DNS token have changed.
+
+        The servers, not this method, enforce the permissions.
+        """
         try:
             permissions = (await self._identities.resolve(self._config.options.token)).sharing_key
         except DiscoveryError:
@@ -362,7 +371,11 @@ class DnsServer:
         series.observe(self._clock.perf_counter() - started)
 
     async def _wait_for_turn(self, client: str) -> bool:
-        """Wait for the scheduler. Return False at once if the client has so many waiting lookups that it could exclude others."""
+        """Wait until the scheduler gives this client processor time, and return True.
+
+        Return False at once if the client's waiting lookups already fill half of `MAX_IN_FLIGHT`, so that it cannot lock others
+        out.
+        """
         if self._waiting[client] >= MAX_IN_FLIGHT // 2:
             self.record_dropped(f"{MAX_IN_FLIGHT // 2} lookups of {client} wait for processor time")
             return False
@@ -428,7 +441,10 @@ class DnsServer:
         *,
         tcp: bool,
     ) -> bytes:
-        """Return a response without its id, and with the name in lower case unless compression is disabled."""
+        """Return the cached response to `query`, or look it up and cache it if possible.
+
+        The response lacks its id. Its name is in lower case, unless compression is disabled.
+        """
         # An equal query that arrived in the same loop iteration may have filled the cache.
         response = cache.get(normalized.key, asyncio.get_running_loop().time())
         if response is None:

@@ -1,7 +1,8 @@
-"""Responses that contain the same records in random order, as for a service with several instances.
+"""Fast encoding of responses that contain the same records in random order, as for a service with several instances.
 
-Each record is encoded once. Only the pointers from the additional section to the targets of SRV records depend on the order. The
-result equals that of `build_response`. Record sets for which this would not hold are left to it.
+Each record is encoded once, and a response only joins these bytes in a new order. Only the compression pointers from the
+additional section to the targets of SRV records depend on the order. The result equals that of `build_response`, which is used
+instead for any record set for which this would not hold.
 """
 
 import random
@@ -18,9 +19,9 @@ _OWNER: Final = encode_pointer(HEADER.size)
 _TARGET_OFFSET: Final = 18
 """Offset of the target in an SRV answer: after the owner name, the fields, and priority, weight and port."""
 _MAX_BYTES: Final = 0x4000
-"""Size up to which a pointer can refer to each name."""
+"""Maximum size of a response from this module. A compression pointer has 14 bits, and so cannot reach later bytes."""
 _MAX_GROUPS: Final = 1000
-"""Number of groups up to which they are encoded in advance. More would block the event loop."""
+"""Maximum number of record groups that are encoded in advance. Encoding more would block the event loop."""
 
 
 class ShuffledResponse:
@@ -105,7 +106,10 @@ def _encode_answers(query: Query, groups: Sequence[RecordGroup]) -> list[bytes] 
 
 
 def _encode_addresses(groups: Sequence[RecordGroup], *, complete: bool) -> Sequence[bytes] | None:
-    """Return the address record of each SRV target, or None unless all groups or none have one for a target of their own."""
+    """Return the encoded address record of each SRV target, or an empty sequence if no group has additional records.
+
+    Return None if this module cannot encode the groups, for example if two share a target or only some have an address.
+    """
     if not any(group.additional for group in groups):
         return ()
     addresses = {}
@@ -124,7 +128,7 @@ def _encode_addresses(groups: Sequence[RecordGroup], *, complete: bool) -> Seque
 
 
 def _compute_max_size(query: Query, answers: Sequence[bytes], addresses: Sequence[bytes], count: int, *, expanded: bool) -> int:
-    """Return the size of the `count` largest groups in a response. `expanded`: with all names written in full."""
+    """Return the bytes that the `count` largest record groups need. With `expanded`, measure them without name compression."""
     sizes = list(map(len, answers))
     for index, address in enumerate(addresses):
         sizes[index] += len(address) + (sizes[index] - _TARGET_OFFSET if expanded else len(_OWNER))

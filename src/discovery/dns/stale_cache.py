@@ -38,11 +38,11 @@ MAX_REPLIES: Final = 4096
 CLIENT_RESPONSE_SECONDS: Final = 1.8
 """Time after which a client receives stale data if the catalog has not responded (RFC 8767, section 5)."""
 FAILURE_RECHECK_SECONDS: Final = 1.0
-"""Time after a failure during which lookups with stale data do not read that datacenter (RFC 8767, section 5)."""
+"""Time after a failed read during which stale data is served at once, without asking that datacenter (RFC 8767, section 5)."""
 KEEP_SECONDS: Final = 3 * 86400.0
-"""Time for which `use_cache` follows a reply without lookups, and uses one that it cannot read again. Consul has the same."""
+"""Maximum time for which `use_cache` refreshes an unused reply, or serves a reply during an outage, as in Consul."""
 _PACING: Final = Pacing(max_retry_seconds=30.0, first_retry_seconds=2.0)
-"""Each followed reply retries by itself during an outage, so the pauses are long."""
+"""Pauses before a failed refresh is retried. They are long, because during an outage every cached reply retries separately."""
 
 
 class NotCached(DiscoveryError):
@@ -76,7 +76,7 @@ class StaleCache:
         self.cached_replies = _CachedReplies(self._get)
 
     def configure(self, options: DnsOptions) -> None:
-        """Apply new options. The stored replies remain if those use them."""
+        """Apply new options. Drop the stored replies if neither `use_cache` nor `serve_stale_for` is set any longer."""
         self._options = options
         if not options.survives_outages:
             self.clear()
@@ -88,7 +88,10 @@ class StaleCache:
         self._entries.clear()
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
-        """Call `catalog` and store its reply. Raises `DiscoveryError`. After a refusal, earlier replies must not be used."""
+        """Call the catalog, and store its reply for use during an outage. Raise `DiscoveryError`.
+
+        If the servers refuse the token or report that the object does not exist, drop the stored reply.
+        """
         try:
             result = await self._catalog.call_watched(method, request)
         except DiscoveryError as error:
@@ -157,7 +160,10 @@ class _CachedReplies:
 
 
 def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
-    """Return a key that is equal for stale and consistent reads, and for all clients: their address affects only the order."""
+    """Return the cache key of a request.
+
+    It ignores the consistency mode, and the client's address, which only affects the order.
+    """
     if isinstance(request, PreparedQueryExecuteRequest):
         request = replace(request, source=QuerySource())
     return lookup_key(method, replace(request, allow_stale=True))

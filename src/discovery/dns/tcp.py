@@ -11,7 +11,7 @@ from .wire import HEADER, MAX_MESSAGE_BYTES
 IDLE_TIMEOUT_SECONDS: Final = 10.0
 """Time after which a connection without traffic is closed."""
 MAX_PIPELINED: Final = 64
-"""Queries of one connection that may wait for a response. The server reads no more until there are fewer."""
+"""Maximum number of unanswered queries on one connection. At this limit, the server stops reading from the connection."""
 
 
 class Connections:

@@ -17,9 +17,9 @@ from .interfaces import QueryHandler
 from .wire import MAX_MESSAGE_BYTES
 
 MAX_BATCH: Final = 64
-"""Datagrams read in one iteration of the event loop."""
+"""Maximum number of datagrams that are read in one iteration of the event loop."""
 _IP_PKTINFO: Final = 8
-"""Value on Linux. The `socket` module of Python 3.11 does not define it."""
+"""Number of the socket option `IP_PKTINFO` on Linux. The `socket` module of Python 3.11 does not define it."""
 _PACKET_INFO: Final = struct.Struct("=i4s4s")
 _PACKET_INFO_6: Final = struct.Struct("=16si")
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(_PACKET_INFO_6.size)

@@ -51,7 +51,7 @@ MAX_MESSAGE_BYTES: Final = 4096
 MAX_UDP_BYTES: Final = 65467
 """Size of the largest message in a UDP packet."""
 MAX_CACHED_NAMES: Final = 2048
-"""Names whose conversions are cached. The name of a node occurs in the responses for all its services."""
+"""Maximum number of DNS names whose parsed or encoded form is cached. A node's name recurs in responses for all its services."""
 HEADER: Final = struct.Struct("!6H")
 SOA_NUMBERS: Final = struct.Struct("!5I")
 _MAX_ADDITIONAL: Final = 2
@@ -156,7 +156,10 @@ def parse_query(packet: bytes) -> Query:
 
 
 def _parse_plain_name(encoded: bytes) -> Name | None:
-    """Return None unless `encoded` is exactly one valid, uncompressed name in ASCII. `dnslib` is much slower."""
+    """Return the labels of `encoded` if it is exactly one valid, uncompressed ASCII name, else None.
+
+    This is faster than `dnslib`.
+    """
     if len(encoded) > MAX_NAME_BYTES or not encoded.isascii():
         return None
     labels = []
@@ -312,7 +315,7 @@ class _Writer:
         buffer[start - 2 : start] = (len(buffer) - start).to_bytes(2)
 
     def forget_names(self) -> None:
-        """Compress the following names only among themselves."""
+        """Forget the names written so far, so that later names get no compression pointers to them."""
         self._offsets.clear()
 
     def write_records(self, records: Iterable[Record]) -> None:
@@ -358,7 +361,7 @@ def encode_pointer(offset: int) -> bytes:
 
 
 def encode_fields(record: Record, data_size: int) -> bytes:
-    """Encode what is between the name and the data of a record."""
+    """Encode the fixed fields of a record: type, class, TTL and data length."""
     return _RECORD_FIELDS.pack(record.type, _CLASS_IN, record.ttl, data_size)
 
 

@@ -22,7 +22,7 @@ from .routes import split_target
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
 _SECRET_PARAMS: Final = ("token", "code")
-"""An identity provider sends the browser to the web interface with a `code`."""
+"""Query parameters whose values are hidden in the audit log. `code` is the login code from an OpenID Connect provider."""
 _HIDDEN: Final = "<hidden>"
 _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\w.=&~-]+)?", re.ASCII).fullmatch
 """Matches a target that has no secret and needs no escapes."""
@@ -40,7 +40,7 @@ class AuditEvent:
 
 
 class AuditLog:
-    """Writes one event for each request, before its response is sent. `write` gets a line."""
+    """Audit log with one event per request, written before the response is sent. `write` is called with each line of JSON."""
 
     def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
         self._api = api
@@ -49,7 +49,10 @@ class AuditLog:
         self._unfinished: dict[AuditEvent, None] = {}
 
     def begin(self, request: HttpRequest) -> AuditEvent:
-        """Return the event for a request, with its token if that needs no waiting. The request may delete the token."""
+        """Start the audit event for a request. Record its token now if that is possible without asking a server.
+
+        The token is looked up before the request runs, because the request may delete that token.
+        """
         event, identities = AuditEvent(request), self._api.identities
         self._unfinished[event] = None
         try:
@@ -59,7 +62,10 @@ class AuditLog:
         return event
 
     async def identify(self, event: AuditEvent) -> None:
-        """Add the token to `event`, unless it has an accessor. This may need a call to a server."""
+        """Look up the request's token and record it in `event`, unless its accessor ID is already there.
+
+        This may call a server.
+        """
         if not self._api.identities.enabled or (event.auth and event.auth["accessor_id"]):
             return
         try:

@@ -22,10 +22,10 @@ _ANY: Final = "*"
 
 
 class BrowserRequests:
-    """Decides which web pages may write.
+    """Policy that decides which web pages may send write requests.
 
-    These are the pages of this agent, if the browser reaches it under an IP address, `localhost`, the node name or a name in a
-    DNS domain, and the pages of the configured origins.
+    Pages of the configured origins may write. So may this agent's own pages, if the browser reaches the agent by an IP address,
+    `localhost`, its node name, or a name in one of its DNS domains.
     """
 
     def __init__(

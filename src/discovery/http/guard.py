@@ -1,7 +1,7 @@
 """Protections that an operator can configure for the HTTP API: limits, blocked endpoints and the audit log.
 
-Each connection applies them to each request, whatever produces the response. The fast path never refuses a request: it leaves one
-that `admits` does not accept to the normal path, so each refusal has one source.
+Each connection applies them to every request, whichever path produces the response. The fast path never sends a refusal itself.
+If `admits` does not accept a request, the request takes the normal path, so that only one piece of code creates each refusal.
 """
 
 from typing import Final
@@ -17,7 +17,10 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 class RequestGuard:
-    """Protections of one HTTP server. `limit` is the one that the delegate applies to the calls of handlers."""
+    """Rate limits, blocked endpoints and audit log of one HTTP server.
+
+    `limit` is the rate limit that the delegate also applies.
+    """
 
     def __init__(self, options: HttpOptions, limit: RequestLimit | None = None, audit: AuditLog | None = None) -> None:
         self.audit = audit
@@ -30,7 +33,7 @@ class RequestGuard:
         self._options = options
         is_limited = self._limit is not None and options.limits.request_limits.mode != "disabled"
         self.admits_all = not (is_limited or options.block_endpoints or options.allow_write_http_from)
-        """Whether a call of `admits` is unnecessary."""
+        """Whether callers can skip `admits`, because no request limit, blocked endpoint or list of writers is configured."""
 
     def find_refusal(self, method: str, route: Route, path: str, remote: str) -> str | None:
         """Return the text of status 403 if the configuration forbids a request. `path` is decoded."""

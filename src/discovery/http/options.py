@@ -15,17 +15,17 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     """The section `http_config` with the other options that `HttpServer.reconfigure` replaces. Durations are in seconds."""
 
     limits: Limits = Limits()
-    """`client_request_rate` is read only at the start."""
+    """The configuration section `limits`. A reload does not change its `client_request_rate`, which is read only at the start."""
     discovery_max_stale: float = 0.0
     """If above 0, catalog and health queries without a consistency mode accept stale replies of at most this age."""
     default_query_time: float = DEFAULT_WAIT_SECONDS
     max_query_time: float = 600.0
     translate_wan_addrs: bool = False
-    """Responses about other datacenters have WAN addresses, and all have the header `X-Consul-Translate-Addresses`."""
+    """Whether responses about other datacenters have WAN addresses. All responses then have `X-Consul-Translate-Addresses`."""
     prometheus: bool = False
-    """Serves the metrics for Prometheus (`telemetry.prometheus_retention_time` above 0)."""
+    """Whether metrics are served in the format of Prometheus (`telemetry.prometheus_retention_time` is above 0)."""
     enable_debug: bool = False
-    """Serves the profiles at `/debug/pprof/`."""
+    """Whether profiles are served at `/debug/pprof/`."""
     coordinates: bool = True
     dns_domain: str = "consul"
     alt_domain: str = ""

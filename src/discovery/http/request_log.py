@@ -18,7 +18,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 _log = logging.getLogger(__name__)
 
 _LINES_PER_SECOND: Final = 100
-"""Limit at the level DEBUG. A line costs several times as much as a fast request."""
+"""Maximum number of requests per second that are logged at the level DEBUG. A line costs more than serving a fast request."""
 _FAILURES_AT_ONCE: Final = 10
 _MAX_TEXT_LENGTH: Final = 256
 _PATHS_WITHOUT_SECRETS: Final = ("/v1/kv/", "/v1/health/", "/v1/session/", "/v1/status/")
@@ -32,7 +32,7 @@ class RequestLog:
 
     def __init__(self, report_slow: ReportSlowRequest | None = None) -> None:
         self.is_verbose = partial(_log.isEnabledFor, logging.DEBUG)
-        """Returns whether `finished` has any effect."""
+        """Function that returns whether DEBUG logging is on. Otherwise calls of `finished` log nothing."""
         self._report_slow = report_slow
         self._failures = RateLimitedLog(_log, burst=_FAILURES_AT_ONCE)
         self._second_ends = 0.0

@@ -27,7 +27,7 @@ CATALOG_READS: Final = (
     "/v1/health/node/", "/v1/health/checks/", "/v1/health/state/", "/v1/health/service/",
     "/v1/internal/ui/nodes", "/v1/internal/ui/node/", "/v1/internal/ui/services",
 )  # fmt: skip
-"""`originals` of a route that shows nodes, services and checks."""
+"""Consul's paths that read nodes, services and checks. Our own routes that show the same data use them as `Route.originals`."""
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -37,17 +37,20 @@ class Route(msgspec.Struct, frozen=True):
     methods: dict[str, Handler]
     rule: Rule
     suffix: str = ""
-    """Restricts the route to paths that end with it."""
+    """If set, the route matches only paths that end with this text."""
     meta_on_error: bool = False
-    """Errors of servers include the query headers, with zero values."""
+    """Whether an error response to a GET includes the query headers, such as `X-Consul-Index`, with zero values."""
     refuses_namespace: bool = False
-    """Requests that name a namespace fail, as in Consul's open-source edition. Other routes ignore the parameter."""
+    """Whether a request that names a namespace fails, as in Consul's open-source edition. Other routes ignore the parameter."""
     streams: bool = False
-    """A handler receives the body or sends the response in parts. Only routes of the core can."""
+    """Whether a handler of this route receives the body or sends the response in parts. Routes of features must not set this."""
     lists: tuple[str, ...] = ()
     """Parameters that may have several values here, although other routes refuse that."""
     originals: tuple[str, ...] = ()
-    """If Consul 1.8.7 lacks this route: the paths of its routes that show the same data or have the same effect."""
+    """For a route that Consul 1.8.7 lacks: the paths of Consul's routes that show the same data or have the same effect.
+
+    Blocking one of these paths with `block_endpoints` blocks this route too.
+    """
 
     @property
     def allow(self) -> str:
@@ -56,10 +59,11 @@ class Route(msgspec.Struct, frozen=True):
         return ",".join(names if "OPTIONS" in self.methods else ["OPTIONS", *names])
 
     def is_blocked(self, subpath: str, prefixes: tuple[str, ...]) -> bool:
-        """Return whether `prefixes`, the value of `block_endpoints`, closes a path of this route.
+        """Return whether `prefixes`, the value of `block_endpoints`, blocks the path `subpath` of this route.
 
-        A list that was written for Consul cannot name an added route. So such a route is closed if any part of an original is.
-        Only keys are compared with their case: other spellings of a name reach the same service, node or check.
+        A list that was written for Consul cannot name the routes that we have added. So such a route is also blocked if any part
+        of one of its `originals` is. Letter case is ignored except for KV paths, because names of services, nodes and checks are
+        case-insensitive.
         """
         path = self.path + subpath
         is_listed = path.startswith(prefixes) if self.path == "/v1/kv/" else fold(path).startswith(tuple(map(fold, prefixes)))

@@ -205,7 +205,10 @@ class HttpServer:
         return reply.status, int(index[1]) if index else 0, body
 
     def _respond(self, request: HttpRequest) -> Awaitable[Response] | None:
-        """Return the future response to `request`, or None if its handler needs aiohttp, which `request` lacks."""
+        """Return an awaitable for the response to `request`.
+
+        Return None if the route streams and must first be handed to aiohttp.
+        """
         try:
             found = self._find_route(request)
         except NotLoaded:
@@ -218,7 +221,7 @@ class HttpServer:
         return self._answer(request, found, self.api.options)
 
     async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None, options: HttpOptions) -> Response:
-        """Process `request`, which has arrived under `options`, and encode the response."""
+        """Process `request`, and encode the response. `options` are those that were in effect when the request arrived."""
         if not (scheduler := get_scheduler()).has_time():
             await scheduler.wait()
         reply = await self._process(request, found)
@@ -425,7 +428,7 @@ def _classify(context: RequestContext) -> RequestKind:
 
 
 def _refuse_unknown_conditions(context: RequestContext, handler: Handler) -> None:
-    """Refuse a write with a condition that `handler` would ignore."""
+    """Raise `InvalidRequest` if a write has `?cas`, `?acquire` or `?release`, but `handler` would ignore that parameter."""
     for name in context.params.keys() & _CONDITIONS:
         if name not in find_operation(handler).params:
             raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")

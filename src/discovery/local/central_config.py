@@ -31,7 +31,7 @@ _PACING: Final = Pacing(max_retry_seconds=2.0)
 
 
 class _Key(NamedTuple):
-    """Entry, and the fields of a registration that select the token to read it with."""
+    """Key of one watch: a configuration entry's name, and the registration's fields that select the token for reading it."""
 
     name: EntryName
     token: str
@@ -49,7 +49,10 @@ class _Watch(msgspec.Struct):
 
 
 class CentralConfig:
-    """Entries for all proxies. `on_change` receives the ID of a service that must be merged again."""
+    """Watched configuration entries (defaults) of all proxies of this agent.
+
+    When an entry changes, `on_change` is called with the ID of each proxy that uses it. The caller then calls `merge` again.
+    """
 
     def __init__(
         self,
@@ -69,7 +72,10 @@ class CentralConfig:
         self._keys: dict[str, Set[_Key]] = {}
 
     def merge(self, registered: ServiceEntry) -> ServiceEntry:
-        """Return a registration with the known entries merged in, and watch them from now on."""
+        """Return a proxy's registration with the defaults of its configuration entries merged in.
+
+        Start to watch these entries.
+        """
         service = registered.service
         keys = {_Key(name, registered.token, registered.source == FILE) for name in list_entry_names(service)}
         self._release(service.id, self._keys.get(service.id, set()) - keys)

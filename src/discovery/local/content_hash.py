@@ -20,7 +20,10 @@ _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
 _MASK: Final = 2**64 - 1
 _MAX_FNV_BYTES: Final = 2048
-"""Size of a definition above which FNV, which Python computes byte by byte, would delay other requests."""
+"""Maximum size of a definition that is hashed with FNV.
+
+Python computes FNV byte by byte, so larger ones use the faster BLAKE2.
+"""
 
 
 def compute_content_hash(service: AgentService) -> str:

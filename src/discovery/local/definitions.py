@@ -75,7 +75,7 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
 
 
 def find_port(spec: ServiceSpec) -> int:
-    """Return the only port of a service, or the default one of several. 0: it has none."""
+    """Return the service's port, or its default port if it has several. Return 0 if it has no port."""
     return spec.port or find_default_port(spec.ports)
 
 
@@ -136,7 +136,11 @@ def _find_ip_version(text: str) -> int:
 
 
 def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
-    """Yield the errors that release 0.3.0 has accepted. The API refuses them, but a file with one must not prevent the start."""
+    """Yield a message for each mistake in a definition that release 0.3.0 still accepted.
+
+    The API refuses such a definition. In a configuration file it only causes a warning, so that the agent starts after an
+    upgrade.
+    """
     if isinstance(definition, CheckSpec):
         if definition.failures_before_warning > definition.failures_before_critical:
             yield "FailuresBeforeWarning is above FailuresBeforeCritical, so the check would become critical without a warning"
@@ -169,7 +173,7 @@ def list_service_checks(spec: ServiceSpec) -> list[CheckSpec]:
 
 
 def assign_check_id(spec: CheckSpec) -> CheckSpec:
-    """Return the definition of a check that is registered without its service, with its ID."""
+    """Return the definition of a standalone check with `check_id` filled in, from `id`, `check_id` or else the check's name."""
     return msgspec.structs.replace(spec, id="", check_id=spec.id or spec.check_id or spec.name)
 
 

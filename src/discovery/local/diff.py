@@ -50,10 +50,10 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 
 
 class CatalogView(msgspec.Struct):
-    """Expected content of the catalog for this node: the last full read plus all updates since.
+    """What this agent believes the catalog has for its node: the result of the last full read, plus all updates sent since.
 
-    A record is None if its content is unknown. `as_uncertain` stands for a check whose update failed.
-    All records are normalized.
+    A service or check is None if the catalog may have it, but its content is unknown. After an update without a reply, a check
+    has the value of `as_uncertain`. All records are normalized, so that they can be compared with `==`.
     """
 
     node: Node | None = None
@@ -107,7 +107,7 @@ def plan_sync(
 
 
 def is_in_catalog(local: HealthCheck, remote: HealthCheck | None, *, ignore_output: bool) -> bool:
-    """Return whether the catalog has the check as the agent does."""
+    """Return whether `remote`, the catalog's copy of a check, exists and equals the agent's check `local`."""
     if ignore_output and remote is not None:
         remote = msgspec.structs.replace(remote, output=local.output)
     return remote is not None and is_same_check(local, remote)
@@ -135,17 +135,24 @@ def is_recovery(local: HealthCheck, remote: HealthCheck | None) -> bool:
 
 
 def as_uncertain(check: HealthCheck) -> HealthCheck:
-    """Return what to assume after an update without a reply: the check belongs to its service, passes, and is outdated."""
+    """Return the check to record in the `CatalogView` after an update whose outcome is unknown.
+
+    It assumes the worst case: the catalog shows the check as passing. Its notes are marked, so that it differs from the local
+    check and the next push sends it again.
+    """
     return msgspec.structs.replace(check, status=PASSING, notes=_UNCERTAIN + check.notes)
 
 
 def may_fail(remote: HealthCheck) -> bool:
-    """Return whether a check of the view may keep instances out of lookups."""
+    """Return whether the catalog's copy of a check is failing, or may be failing because its last update got no reply."""
     return remote.status != PASSING or remote.notes.startswith(_UNCERTAIN)
 
 
 def is_other_instance(local: NodeService, remote: NodeService | None) -> bool:
-    """Return whether the catalog sends clients to another place than the one that the agent checks."""
+    """Return whether the catalog has a different name, address or port for this service ID than the agent has.
+
+    The agent's checks then say nothing about the instance to which the catalog sends clients.
+    """
     if remote is None:
         return False
     return (fold(local.service), local.address, local.port) != (fold(remote.service), remote.address, remote.port)

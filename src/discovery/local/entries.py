@@ -25,8 +25,8 @@ class Runner(Protocol):
 class ServiceEntry(msgspec.Struct, frozen=True):
     """Service of this agent.
 
-    `token` authorizes the sync with the catalog. `sidecar`: whether the service was created from the `sidecar_service` of another
-    one.
+    `token` authorizes the sync with the catalog. `sidecar` is true if the service was created from another service's
+    `sidecar_service`.
     """
 
     service: NodeService
@@ -54,7 +54,10 @@ class CheckEntry(msgspec.Struct):
     runner: Runner | None = None
     critical_since: float | None = None
     has_result: bool = False
-    """Whether the runner has reported. Until then, the status is that of the definition, or one from before."""
+    """Whether the check has produced a result.
+
+    Until then, its status comes from its definition, from disk, or from a replaced check.
+    """
     is_result_restored: bool = False
     """Whether the first status came from the data directory."""
 

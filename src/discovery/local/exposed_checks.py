@@ -1,8 +1,11 @@
 """`Expose.Checks`: a sidecar opens a port for each HTTP and gRPC check of its service, and the agent runs the check through it.
 
-The routes of a service follow from the current registrations, so their order does not matter. The definition of a check never
-changes: its probe asks for the route before each run. Only the ports are stored. They must survive a restart, because Envoy
-retains its listeners, and the rules of a transparent proxy name them.
+A *route* says through which proxy and port one check runs. Routes are computed from the current registrations, so it does not
+matter whether the service, the check or the proxy is registered first. A check's definition is never changed: its probe looks up
+the route before each run.
+
+Only the ports are stored on disk. They must survive a restart of the agent, because Envoy keeps its listeners, and the
+redirection rules of a transparent proxy contain the ports.
 
 Source: Consul documentation, "expose paths configuration reference".
 """
@@ -40,7 +43,10 @@ class _Route(NamedTuple):
 
 
 class ExposedChecks:
-    """Routes of all checks. Call `update` after each change of a service or of its checks."""
+    """Table of the proxy and port through which each exposed check runs.
+
+    Call `update` after each change of a service or its checks.
+    """
 
     def __init__(self, registry: Registry, folder: Folder[SavedPort], settings: Callable[[], Settings]) -> None:
         """Reserve the stored ports until `finish_start`. Raises `OSError`."""
@@ -49,11 +55,11 @@ class ExposedChecks:
         self._settings = settings
         self._ports = {saved.check_id: saved.port for saved in folder.load_all()}
         self._destinations: FoldedDict[str] = FoldedDict()
-        """Proxies with `Expose.Checks`, and the ID of the service of each."""
+        """ID of the service behind each proxy that has `Expose.Checks`, by the proxy's ID."""
         self._proxy_ids: FoldedDict[set[str]] = FoldedDict()
-        """The same proxies by the ID of their service."""
+        """IDs of the proxies that have `Expose.Checks`, by the ID of the service behind them."""
         self._routes: FoldedDict[dict[str, _Route]] = FoldedDict()
-        """By the ID of the service and that of the check."""
+        """Route (proxy, host and listener) of each exposed check, by service ID and then by check ID."""
         self._waiting: FoldedDict[None] = FoldedDict()
         """Services with a check for which no port was free."""
 
@@ -80,7 +86,10 @@ class ExposedChecks:
         return replace(spec, http=f"http://{'' if url.userinfo is None else f'{url.userinfo}@'}{address}{url.target}")
 
     def update(self, service_id: str) -> None:
-        """Recompute the routes of a service, and of the services whose proxy it is or was."""
+        """Recompute how the checks of a service are exposed.
+
+        If the service is or was a proxy, do the same for the service behind it.
+        """
         affected = [service_id]
         if previous := self._destinations.get(service_id):
             affected.append(previous)
@@ -153,7 +162,11 @@ class ExposedChecks:
         return paths
 
     def _assign_port(self, check_id: str, proxy: NodeService) -> int:
-        """Return the port of a check, or 0 if none is free. Only the listeners of its own proxy can displace it."""
+        """Return the proxy port for a check, or 0 if none is free.
+
+        A check keeps its port, unless the port has left the configured range or the check's own proxy now uses it for something
+        else.
+        """
         ports = range(max(self._settings().expose_min_port, 1), min(self._settings().expose_max_port, MAX_PORT) + 1)
         port = self._ports.get(check_id, 0)
         if port in ports and port not in _list_ports(proxy):
@@ -194,12 +207,15 @@ def _find_host(proxy: NodeService) -> str:
 
 
 def _may_have_secrets(spec: CheckSpec) -> bool:
-    """Return whether a valid check sends something that its output does not show."""
+    """Return whether an HTTP check sends headers, a body or credentials in its URL, any of which may be secret."""
     return bool(spec.http and (spec.header or spec.body or parse_url(spec.http).userinfo))
 
 
 def _find_path(spec: CheckSpec) -> ExposePath | None:
-    """Return the target of an HTTP or gRPC check. None: it is invalid, or needs TLS, which the listener lacks."""
+    """Return the path and port that a proxy must expose for an HTTP or gRPC check.
+
+    Return None if the check's target is invalid or uses TLS, which the proxy's listener does not support.
+    """
     try:
         if spec.http:
             url = parse_url(spec.http)

@@ -1,14 +1,25 @@
 """Order of the updates that bring the catalog in line with the agent. It has no I/O and no clock; `sync.py` makes the calls.
 
-A push needs several updates. Clients read the catalog between them, and each one can fail. The rule: no update makes an instance
-healthier than it was before, unless the agent also finds it that healthy. So failures go first, a service travels with its
-checks, and the checks of the node recover last. If the servers do not accept a failure, the agent withdraws the instance.
+Copying the agent's changes can take several updates. Clients read the catalog between them, and each update can fail. In the
+wrong order, they would send clients to an instance that the agent knows to be failing.
+
+Terms:
+
+- An *update* is one call of `Catalog.Register` or `Catalog.Deregister`. Its *outcome* is accepted, refused (by ACLs) or unknown
+  (any other error, after which the update may or may not have taken effect).
+- The *view* is what the agent believes the catalog has for its node (`diff.CatalogView`).
+- A *push* sends the updates for all differences between the local state and the view. A *full sync* first reads the view again.
+- To *withdraw* an instance is to deregister it from the catalog although the agent still has it.
+
+The rule: no update makes an instance healthier than it was before, unless the agent also finds it that healthy. So failures are
+sent first, a service is sent together with its checks, and the checks of the node recover last. If the servers do not accept the
+update of a failing check, the agent withdraws the instance.
 
 For example, `web` fails just as the maintenance of the node ends:
 
 1. The critical check of `web` is sent. Ending the maintenance first would put `web` into lookups.
-2. If ACLs refuse that, `web` is withdrawn: it is deregistered with the agent's own token.
-3. If an outcome is unknown, `web` may still pass in the catalog. The push ends, and a later one tries again.
+2. If ACLs refuse that update, `web` is withdrawn with the agent's own token.
+3. If an outcome is unknown, `web` may still pass in the catalog. The push ends, and a later push tries again.
 4. Otherwise the maintenance check is removed.
 
 A list of updates made in advance would not work: the next update depends on the outcomes so far, and the local state changes
@@ -18,8 +29,8 @@ The rule has known exceptions:
 
 1. After an unknown outcome, the view is a guess until the full sync that soon follows. The guess can be wrong for a check of the
    node, for the removal of a check, and for the previous address of an instance.
-2. Checks of one instance that have different tokens travel separately, in no particular order.
-3. A check that moves during a push, or a check of the node that recovers during it, may be sent too early.
+2. Checks of one instance that have different tokens are sent separately, in no particular order.
+3. A check that moves to another service during a push, or a check of the node that recovers during it, may be sent too early.
 """
 
 import enum
@@ -41,7 +52,10 @@ from .entries import FILE, CheckEntry, ServiceEntry
 
 _BATCH_SIZE: Final = 32
 _MAX_REJECTED_SYNCS: Final = 5
-"""Full syncs in a row that can read but not write, after which a failed registration no longer delays other updates."""
+"""Number of consecutive full syncs with failed writes after which a failed registration stops delaying other updates.
+
+Until then, the node's checks do not recover while the catalog may have an outdated copy of the service that failed to register.
+"""
 
 
 class Outcome(enum.Enum):
@@ -53,25 +67,28 @@ class Outcome(enum.Enum):
 
 
 class Batch(NamedTuple):
-    """Independent steps. The caller runs them concurrently, and replies with the list of their results."""
+    """Group of independent parts of a push. The caller runs them concurrently, and sends back the list of their results."""
 
     members: "list[Steps[Any]]"
 
 
 class Withdrawn(NamedTuple):
-    """Notice that an instance was withdrawn. It needs no reply."""
+    """Notice that an instance was deregistered because the servers did not accept its update. The caller only logs it."""
 
     service_id: str
 
 
 class PushAbandoned(Exception):
-    """Early end of a push after an unknown outcome."""
+    """Exception that ends a push early, because an update may or may not have taken effect and it is not safe to continue."""
 
 
 T = TypeVar("T")
 Update: TypeAlias = RegisterRequest | DeregisterRequest
 Steps: TypeAlias = Generator[Update | Batch | Withdrawn, Any, T]
-"""Part of a push. The caller sends each update, passes its outcome to `SyncOrder.record`, and replies with that outcome."""
+"""Generator that yields the catalog updates for one part of a push.
+
+The caller sends each update to the servers, passes the outcome to `SyncOrder.record`, and sends the outcome into the generator.
+"""
 
 
 def list_checks(request: RegisterRequest) -> list[HealthCheck]:
@@ -79,9 +96,10 @@ def list_checks(request: RegisterRequest) -> list[HealthCheck]:
 
 
 class SyncOrder:
-    """What the agent knows about the catalog, and the updates that follow from it.
+    """The agent's view of the catalog, and the logic that chooses the next catalog update from it.
 
-    It only reads `services`, `checks`, `tokens` and `deferred`, the checks whose output can wait. They may change at any `yield`.
+    This class never modifies `services`, `checks`, `tokens` or `deferred`, but other code may change them at any `yield`.
+    `deferred` has the IDs of the checks whose new output need not be sent yet.
     """
 
     def __init__(
@@ -99,11 +117,15 @@ class SyncOrder:
         self.view = CatalogView()
         self.tokens_of_services: FoldedDict[str] = FoldedDict()
         self._tokens_of_checks: FoldedDict[str] = FoldedDict()
-        """Tokens with which this agent has registered the records, or may have done so."""
+        """Token with which this agent has registered each check, by check ID. Attempts with an unknown outcome are included."""
         self.is_dirty = False
         """Whether another push is needed. The caller sets it when the local state changes."""
         self.rejected_syncs = 0
-        """Full syncs in a row that could read but not write. Without one, an error may be due to an election or an outage."""
+        """Number of consecutive full syncs that could read the catalog, but in which a write failed for a reason other than ACLs.
+
+        While this is 0, a failed write may just be due to an election or an outage, so it is retried before an instance is
+        withdrawn.
+        """
         self._has_unknown_outcome = False
         self._observers: dict[int, list[Outcome]] = {}
 
@@ -113,7 +135,7 @@ class SyncOrder:
         return diff.plan_sync(self.identity, self._services, self._checks, view or self.view, self._deferred)
 
     def replace_view(self, view: CatalogView) -> None:
-        """Continue with the result of a full read."""
+        """Replace the view of the catalog with `view`, the result of a full read."""
         self.view = view
         for key, entry in self._services.items():
             if (remote := view.services.get(key)) is not None and fold(remote.service) == fold(entry.service.service):
@@ -121,14 +143,20 @@ class SyncOrder:
         self.add_unreadable()
 
     def add_unreadable(self) -> None:
-        """Mark this agent's records as unknown if the view lacks them: its token may not be allowed to read them."""
+        """Add the services and checks that this agent has registered to the view, as unknown, if the view lacks them.
+
+        They may be in the catalog although a read did not return them, because the agent's token may not be allowed to read them.
+        """
         for service_id in self.tokens_of_services:
             self.view.services.setdefault(service_id, None)
         for check_id in self._tokens_of_checks:
             self.view.checks.setdefault(check_id, None)
 
     def record(self, update: Update, outcome: Outcome) -> list[str]:
-        """Apply an update to the view. Return the IDs of the checks that it has removed, or may have written."""
+        """Record an update and its outcome in the view.
+
+        Return the IDs of the checks that the update removed or may have written.
+        """
         view, is_accepted = self.view, outcome is Outcome.ACCEPTED
         self._has_unknown_outcome |= outcome is Outcome.UNKNOWN
         for outcomes in self._observers.values():
@@ -180,7 +208,10 @@ class SyncOrder:
         return self.plan()
 
     def release_moved_checks(self, plan: SyncPlan) -> Steps[SyncPlan]:
-        """Remove the checks that now have another owner. Return the remaining plan. Raises `PushAbandoned`."""
+        """Deregister the checks that now belong to a different service, or have moved between a service and the node.
+
+        Return the plan for the rest of the push. Raise `PushAbandoned`.
+        """
         moved = list(filter(self._has_moved, plan.register_checks))
         yield from self._in_batches(map(self._release_moved_check, moved))
         if self._has_unknown_outcome and any(map(self._has_moved, moved)):
@@ -189,10 +220,10 @@ class SyncOrder:
         return self.plan() if moved else plan
 
     def execute(self, plan: SyncPlan) -> Steps[None]:
-        """Yield the updates of `plan`. Raises `PushAbandoned`.
+        """Yield the updates of `plan` in a safe order. Raise `PushAbandoned`.
 
-        One error does not stop the updates of other instances. But no check disappears, and no check of the node recovers, as
-        long as the catalog may need it to keep an outdated instance out of lookups.
+        An error for one instance does not stop the updates of the others. But while the catalog may have an outdated instance, no
+        check is removed and no check of the node recovers, because that check may be all that keeps the instance out of lookups.
         """
         owners = {key: self._checks[key].check.service_id for key in plan.register_checks}
         early, recovering = self._split_node_checks(plan, [key for key, owner in owners.items() if not owner])
@@ -217,7 +248,10 @@ class SyncOrder:
     # --- Steps -------------------------------------------------------------------------------------------------------
 
     def _in_batches(self, members: Iterator[Steps[Any]]) -> Steps[bool]:
-        """Run `members`, several at a time. Return whether all have returned True. Abandon the push if a whole batch fails."""
+        """Run `members` in concurrent batches, and return whether all of them returned True.
+
+        Raise `PushAbandoned` if a batch has `_BATCH_SIZE` updates with an unknown outcome, which suggests an outage.
+        """
         results: list[Any] = []
         while batch := list(islice(members, _BATCH_SIZE)):
             with self._observe() as outcomes:
@@ -227,9 +261,10 @@ class SyncOrder:
         return all(results)
 
     def _release_moved_check(self, check_id: str) -> Steps[None]:
-        """Remove a check from its previous service or from the node, for which the new token may lack the permission.
+        """Deregister a check from its previous owner, a service or the node. The check's new token may not be allowed to move it.
 
-        First withdraw the instances that would wrongly become healthy. Those that still exist are then registered again.
+        First deregister the instances that would wrongly look healthy without the check. If the agent still has them, they are
+        registered again later in the push.
         """
         remote = self.view.checks.get(check_id)
         if remote is None:
@@ -240,7 +275,11 @@ class SyncOrder:
             yield from self._remove_check(check_id)
 
     def _update_node_check(self, check_id: str, *, as_critical: bool = False) -> Steps[bool]:
-        """Push a check of the node. Return False if it fails, and the servers accept that with no token."""
+        """Send a node-level check to the catalog, with its own token and, if a failure is not accepted, with the agent's token.
+
+        Return False if the check is failing and neither attempt was accepted, so that the catalog may show the node as too
+        healthy.
+        """
         entry = self._checks.get(check_id)
         if entry is None or entry.check.service_id:
             return True
@@ -255,7 +294,10 @@ class SyncOrder:
         return False
 
     def _update_instance(self, service_id: str, *, with_node: bool = False) -> Steps[None]:
-        """Push a service and its checks. Withdraw the instance if it stays in the catalog as wrongly healthy."""
+        """Send a service and its checks to the catalog.
+
+        If that fails and the catalog may wrongly show it as healthy, deregister it.
+        """
         entry = self._services.get(service_id)
         if entry is None:
             return
@@ -282,7 +324,11 @@ class SyncOrder:
             yield from self._withdraw(service_id, may_return=remote == service)
 
     def _withdraw(self, service_id: str, *, may_return: bool) -> Steps[None]:
-        """Deregister an instance if this agent has registered it. `may_return`: the token of the service may still work."""
+        """Deregister an instance whose update was not accepted, but only if this agent has registered it.
+
+        `may_return` says that the service's own token may still work. Another push is then requested, to register the instance
+        again.
+        """
         is_ours = service_id in self.tokens_of_services and fold(service_id) != CONSUL_SERVICE
         if is_ours and service_id in self.view.services and (yield from self._remove_service(service_id)):
             yield Withdrawn(service_id)
@@ -295,7 +341,11 @@ class SyncOrder:
         return (yield from self._deregister(self._tokens_of_checks.get(check_id, ""), check_id=check_id))
 
     def _deregister(self, token: str, *, service_id: str = "", check_id: str = "") -> Steps[bool]:
-        """Return whether a removal was accepted. `token`, that of the registration, may be deleted by now, so it comes second."""
+        """Deregister a service or check, and return whether the servers accepted that.
+
+        Try the agent's own token first. `token`, with which the record was registered, comes second, because it may have been
+        deleted.
+        """
         node, first = self.identity, self._tokens.node_token or token
         request = DeregisterRequest(datacenter=node.datacenter, node=node.name, service_id=service_id, check_id=check_id)
         for each in dict.fromkeys((first, token or first)):
@@ -332,9 +382,10 @@ class SyncOrder:
         return entry.token or (self._tokens.file_token if entry.source == FILE else self._tokens.default)
 
     def _choose_service_with_node(self, plan: SyncPlan) -> str:
-        """Return the ID of the service whose registration includes the node entry, or an empty string.
+        """Return the ID of a service whose registration will also update the node entry, or an empty string.
 
-        It uses the token of the agent, because other tokens may lack the permission for the node.
+        Only a service that is registered with the agent's own token qualifies, because other tokens may not be allowed to write
+        the node.
         """
         own = (key for key in plan.register_services if self.choose_token(self._services[key]) == self._tokens.node_token)
         return next(own, "") if plan.register_node else ""
@@ -352,7 +403,7 @@ class SyncOrder:
         return (self._has_unknown_outcome or self.is_dirty) and any(map(self._is_misleading, self.view.services))
 
     def _is_misleading(self, service_id: str) -> bool:
-        """Return whether the catalog may have an instance that the agent no longer has, or that fails."""
+        """Return whether the catalog may have an outdated copy of an instance that was removed, has moved, or is failing."""
         entry, remote = self._services.get(service_id), self.view.services.get(service_id)
         if entry is None:
             return fold(service_id) != CONSUL_SERVICE
@@ -361,7 +412,7 @@ class SyncOrder:
         return is_unknown or diff.is_other_instance(entry.service, remote) or self._hides_failure(service_id)
 
     def _has_moved(self, check_id: str) -> bool:
-        """Return whether the catalog has a check for another service than the agent."""
+        """Return whether the catalog and the agent assign this check to different services."""
         entry, remote = self._checks.get(check_id), self.view.checks.get(check_id)
         return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
 
@@ -370,7 +421,11 @@ class SyncOrder:
         return (service_id in self.tokens_of_services or service_id not in self._services) and fold(service_id) != CONSUL_SERVICE
 
     def _may_remove_check(self, check_id: str) -> bool:
-        """Return whether a check is still obsolete, and is not needed until its failing replacement is in the catalog."""
+        """Return whether a check may now be removed from the catalog, because the agent does not have it.
+
+        It must stay while its service has a failing check that the catalog does not show yet. Otherwise the service could look
+        healthy.
+        """
         if check_id in self._checks or check_id not in self.view.checks:
             return False
         remote = self.view.checks[check_id]

@@ -41,9 +41,15 @@ class SavedService(Record, frozen=True, kw_only=True):
     source: str = always(str)
     locally_registered_as_sidecar: bool = False
     check_ids: list[str] | None = None
-    """Checks at the time of writing. They show to which service a damaged file of a check belongs."""
+    """IDs of the service's checks when this file was written.
+
+    If a check's file is damaged, they show which service it belonged to.
+    """
     refused: bool = False
-    """Whether the servers have only refused this ID, so that an instance with it in the catalog is not this agent's."""
+    """Whether the servers have refused this service and never accepted its ID.
+
+    If so, an instance with this ID in the catalog was not registered by this agent, and the agent must not withdraw it.
+    """
 
 
 class SavedCheck(Record, frozen=True, kw_only=True):
@@ -61,9 +67,12 @@ class SavedState(Record, frozen=True, kw_only=True):
     status: str = always(str)
     expires: int = always(int)
     service_id: str | None = None
-    """Service of the check, or empty for the node. Consul and release 0.2.0 do not store it."""
+    """ID of the check's service, or empty for a check of the node. None in files of Consul and of release 0.2.0."""
     target: int | None = None
-    """Result of `states.hash_target` for a check without TTL. They do not store this either."""
+    """Checksum of what the check examines (`states.hash_target`).
+
+    None for TTL checks, and in files of Consul and of release 0.2.0.
+    """
 
 
 class SavedHeartbeat(Record, frozen=True, kw_only=True):
@@ -87,7 +96,7 @@ class SavedTags(Record, frozen=True, kw_only=True):
     defined: list[str] = always(list)
     current: list[str] = always(list)
     is_synced: bool = always(bool)
-    """Whether the catalog has had the defined tags."""
+    """Whether the tags in `defined` have reached the catalog. From then on, other programs may override them."""
 
 
 class SavedDefaults(Record, frozen=True, kw_only=True):
@@ -146,7 +155,10 @@ class Folder(Generic[T]):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def rename_foreign_files(self, key_of: Callable[[T], str]) -> None:
-        """Give files with other names that of their record's key. Of two files, the newer one stays. Raises `OSError`."""
+        """Rename files with Consul's newer names (SHA-256) to our names (MD5 of the record's key). Raise `OSError`.
+
+        If a record has a file under both names, the newer file is kept.
+        """
         for path in self._list_files():
             if len(path.name) == _NAME_LENGTH:
                 continue
@@ -177,7 +189,10 @@ class Folder(Generic[T]):
         return self._read(path) if path.exists() else None
 
     def load_fields(self, key: str) -> dict[str, Any]:
-        """Return all fields of a file that `load_all` has accepted, also those that the record lacks. Raises `OSError`."""
+        """Return the raw JSON fields of the file for `key`, including those that the record type lacks. Raise `OSError`.
+
+        The file must be one that `load_all` could read.
+        """
         path = self._path and self._path / file_name(key)
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path and path.exists() else {}
 

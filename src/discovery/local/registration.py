@@ -94,9 +94,10 @@ def require_free_ids(
     present_services: Mapping[str, ServiceEntry],
     present_checks: Mapping[str, CheckEntry],
 ) -> None:
-    """Refuse IDs that are reserved, or are another spelling of an ID with a different owner. Raises `InvalidRequest`.
+    """Raise `InvalidRequest` for an ID that is reserved, or that differs only in letter case from an ID of another service.
 
-    The caller does not expect to replace that service or check, and a service that loses a failing check would become healthy.
+    IDs are case-insensitive, so the registration would replace that other service or its check. The caller does not expect this,
+    and a service that loses a failing check would become healthy.
     """
     for spec in services:
         service_id = spec.id or spec.name
@@ -120,13 +121,16 @@ def _build_conflict(noun: str, given: str) -> InvalidRequest:
 
 
 def _is_taken(spec: CheckSpec, checks: Mapping[str, CheckEntry]) -> bool:
-    """Return whether a check of another service, or of the node, has the ID of `spec` in another spelling."""
+    """Return whether a check with a different owner (service or node) has an ID that differs from that of `spec` only in case."""
     entry = checks.get(spec.check_id)
     return entry is not None and entry.check.check_id != spec.check_id and fold(entry.check.service_id) != fold(spec.service_id)
 
 
 def rename_duplicate(spec: CheckSpec, *used: Container[str]) -> CheckSpec:
-    """Return `spec` with an ID that is not in `used`. To refuse it would stop the agent, and to drop it would hide a failure."""
+    """Return `spec` with a new ID that is not in `used`, and log a warning.
+
+    A check with a duplicate ID is renamed because refusing it would stop the agent, and dropping it could hide a failure.
+    """
     check_id = DUPLICATE_PREFIX + spec.check_id
     while any(check_id in ids for ids in used):
         check_id = DUPLICATE_PREFIX + check_id
@@ -175,7 +179,10 @@ def prepare_file_definitions(
 
 
 def _warn_of_problems(services: Iterable[PreparedService], checks: Iterable[CheckSpec]) -> None:
-    """Name the definitions above a limit or with a mistake. An error would keep the agent from starting after an upgrade."""
+    """Log a warning for each definition that exceeds a size limit or has a mistake.
+
+    These are not errors, because an error would keep the agent from starting after an upgrade.
+    """
     records: list[tuple[str, str, NodeService | CheckSpec]] = [("check", check.check_id, check) for check in checks]
     records += (("service", service.service_id, create_node_service(service.spec)) for service in services)
     for kind, name, record in records:
@@ -192,7 +199,10 @@ def _warn_of_problems(services: Iterable[PreparedService], checks: Iterable[Chec
 
 
 def _assign_unique_ids(specs: list[CheckSpec], others: Mapping[str, CheckEntry]) -> FoldedDict[CheckSpec]:
-    """Return the checks by ID. The last one with an ID keeps it, and replaces an earlier one only within its service."""
+    """Return the checks by unique ID. If several checks have the same ID, the last one keeps it.
+
+    An earlier check is dropped if it has exactly the same ID and service. Otherwise it is renamed.
+    """
     unique: FoldedDict[CheckSpec] = FoldedDict()
     for spec in reversed(specs):
         later = unique.get(spec.check_id)

@@ -29,7 +29,10 @@ class _HealthChecks(Mapping[str, HealthCheck]):
 
 
 class Registry:
-    """Services and checks of this agent. It finds IDs in any spelling, and does not validate. Not thread-safe."""
+    """In-memory tables of this agent's services and checks.
+
+    IDs are case-insensitive. Nothing is validated here. Not thread-safe.
+    """
 
     def __init__(self, datacenter: str = "") -> None:
         """Create empty tables. `datacenter` is added to the services that the API returns."""
@@ -85,7 +88,7 @@ class Registry:
         self._notify(service_id, Change())
 
     def put_check(self, entry: CheckEntry, now: float) -> None:
-        """Add a check or replace its definition. The time since when it is critical does not change."""
+        """Add a check or replace its definition. A replaced check keeps its `critical_since` time."""
         check = entry.check
         previous = self.checks.get(check.check_id)
         if previous is not None:

@@ -116,7 +116,7 @@ class LocalState:
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self.tag_overrides = TagOverrides(self._store.tags)
         self.switches: FoldedDict[tuple[bool, str]] = FoldedDict()
-        """Changes of maintenance mode that are not synced yet, by check: whether it has begun, and `switched_by`."""
+        """Changes of maintenance mode that the catalog lacks, by check ID: whether the mode was enabled, and by whom."""
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
@@ -190,7 +190,10 @@ class LocalState:
         return self._registry.check_ids_of(service_id)
 
     def registered_at(self, service_id: str) -> float:
-        """Return when the service was last registered through the API, in seconds since the epoch. 0: not since the start."""
+        """Return the time of the service's last registration through the API, in seconds since the epoch.
+
+        Return 0 if there has been none since the agent started.
+        """
         return self._registered_at.get(service_id, 0.0)
 
     def registration(self, service_id: str) -> NodeService | None:
@@ -209,10 +212,10 @@ class LocalState:
     # --- Services ----------------------------------------------------------------------------------------------------
 
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
-        """Register a service through the API, and return the warnings. Raises `DiscoveryError`.
+        """Register a service through the API, and return the warnings. Raise `DiscoveryError`.
 
-        An invalid definition changes nothing. `permit` gets the service, its sidecar and their checks. No registration ends
-        a maintenance mode.
+        An invalid definition changes nothing. `permit` is called with the service, its sidecar and their checks, and raises if
+        the caller may not register them. Registering a service again does not end its maintenance mode.
         """
         require_sizes(spec)
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
@@ -240,7 +243,10 @@ class LocalState:
         return warnings + [text for each in prepared for text in find_service_check_warnings(each.spec, limit)]
 
     def _register(self, prepared: PreparedService) -> None:
-        """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""
+        """Register a validated service from the API, and its checks.
+
+        A new service is written to disk after its checks, so that a crash cannot leave it without them, and thus healthy.
+        """
         entry = self._define(prepared, REMOTE)
         is_new = prepared.service_id not in self._registry.services
         has_new_checks = any(check.check_id not in self._registry.checks for check in prepared.checks)
@@ -271,7 +277,7 @@ class LocalState:
         self._activate(entry)
 
     def _activate(self, entry: ServiceEntry) -> None:
-        """Make a registration the current one of its service, together with the central configuration."""
+        """Put a service into the registry, with its central configuration merged in, and update its exposed checks."""
         self._registry.put_service(self._merge_central_config(entry))
         self._exposed.update(entry.service.id)
 
@@ -309,7 +315,10 @@ class LocalState:
             self._store.services.save(entry.service.id, saved)
 
     def remove_service(self, service_id: str) -> None:
-        """Remove a service, its checks and its automatic sidecar. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
+        """Remove a service, its checks and its automatic sidecar.
+
+        Ignore an unknown ID. Raise `InvalidRequest` if the ID is empty.
+        """
         if not service_id:
             raise InvalidRequest("ServiceID missing")
         if service_id not in self._registry.services:
@@ -330,16 +339,16 @@ class LocalState:
             self.remove_service(sidecars[0].id)
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
-        """Return the automatic sidecar of a service, followed by the sidecars of that one."""
+        """Return the sidecar that a service's `sidecar_service` has created, then that sidecar's own sidecar, and so on."""
         entry = self._registry.services.get(sidecar_id(service_id))
         return [entry.service, *self.list_sidecars(entry.service.id)] if entry is not None and entry.sidecar else []
 
     def is_refused(self, service_id: str) -> bool:
-        """Return whether the servers have refused a service and never accepted its ID, also before a restart."""
+        """Return whether the servers have refused a service and have never accepted its ID. The answer survives a restart."""
         return service_id in self._refused
 
     def set_refused(self, service_id: str, is_refused: bool) -> None:
-        """Store the result of `is_refused`. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
+        """Record whether the servers have refused a service and have never accepted its ID. Ignore an unknown service."""
         entry = self._registry.services.get(service_id)
         if entry is None or is_refused == self.is_refused(service_id):
             return
@@ -401,19 +410,28 @@ class LocalState:
                 self._tasks.spawn(self._run_once(spec.check_id))
 
     def _keep_as_duplicate(self, entry: CheckEntry) -> None:
-        """Register a check under a new ID. Without it, its service would be healthy whatever happens."""
+        """Keep a check under a new ID, because a check of another service takes its ID.
+
+        If the check were simply replaced, its service would lose it and could look healthy while it fails.
+        """
         if entry.spec is not None:
             spec = msgspec.structs.replace(entry.spec, status=entry.check.status)
             self._put_check(rename_duplicate(spec, self._registry.checks), entry.source)
 
     def _remove_duplicates_of(self, spec: CheckSpec) -> None:
-        """Remove the renamed checks of the same service that `spec` replaces."""
+        """Remove the checks of `spec`'s service that once had `spec`'s ID and were renamed to `duplicate:<ID>`.
+
+        `spec` replaces them.
+        """
         for check_id in list(self._registry.check_ids_of(spec.service_id)):
             if check_id != spec.check_id and check_id.replace(DUPLICATE_PREFIX, "") == spec.check_id:
                 self.remove_check(check_id)
 
     def discard_restored_results(self) -> None:
-        """Make the checks with an interval critical that have not run since the start, and run them now."""
+        """Discard the results that periodic checks have restored from disk: make these checks critical, and run them now.
+
+        Checks that have already run since the start are not affected.
+        """
         for check_id, entry in self._registry.checks.items():
             if entry.is_result_restored and not entry.has_result and isinstance(entry.runner, Periodic):
                 self._registry.set_result(check_id, CRITICAL, "", asyncio.get_running_loop().time())
@@ -456,7 +474,10 @@ class LocalState:
         return create_runner(spec, status, output, partial(self._publish, spec.check_id), environment)
 
     def _is_alias_of_own_service(self, spec: CheckSpec) -> bool:
-        """Return whether the permission to register an alias includes the service that it refers to."""
+        """Return whether an alias check refers to its own service or, for a proxy, to the service behind that proxy.
+
+        The permission to register the alias then also covers its target, so the alias may read the target without an ACL check.
+        """
         owner, target = self.registration(spec.service_id), self.registration(spec.alias_service)
         if owner is None:
             return False
@@ -525,7 +546,7 @@ class LocalState:
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 
     def remove_check(self, check_id: str) -> None:
-        """Remove a check. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
+        """Remove a check. Ignore an unknown ID. Raise `InvalidRequest` if the ID is empty."""
         if not check_id:
             raise InvalidRequest("CheckID missing")
         entry = self._find_check(check_id)
@@ -539,7 +560,11 @@ class LocalState:
         self._exposed.update(entry.check.service_id)
 
     def _find_check(self, check_id: str) -> CheckEntry | None:
-        """Return the check that a caller wants to change. Raises `InvalidRequest` if the caller means a renamed duplicate."""
+        """Return the check with this ID (ignoring case), or None.
+
+        Raise `InvalidRequest` if the check with exactly this spelling was renamed to `duplicate:<ID>`, because the caller would
+        otherwise change a different check.
+        """
         entry = self._registry.checks.get(check_id)
         duplicate = self._registry.checks.get(DUPLICATE_PREFIX + check_id)
         is_other_spelling = entry is not None and entry.check.check_id != check_id
@@ -646,7 +671,10 @@ class LocalState:
     # --- Persisted registrations -------------------------------------------------------------------------------------
 
     def _restore_service(self, saved: SavedService) -> bool:
-        """Restore a service, unless its ID is in use. Return whether its checks belong to the service that has the ID now."""
+        """Restore a service from disk, unless its ID is already in use.
+
+        Return whether its stored checks should be restored too.
+        """
         service_id = saved.service.id
         present = self._registry.services.get(service_id)
         if present is None:
@@ -667,10 +695,11 @@ class LocalState:
         return present.service.id == service_id
 
     def _restore_default_checks(self, sidecar: ServiceEntry) -> None:
-        """Add the default checks of a stored sidecar. Without them, it would be healthy while its service has failed.
+        """Add the default checks to a sidecar that was restored from disk.
 
-        Newer releases of Consul add them to every sidecar at each start, and delete their files. Other agents store them, so a
-        sidecar of theirs that has any check keeps what it has.
+        Without them, it would be healthy while its service fails. Newer releases of Consul add these checks at each start and do
+        not store them. Other agents do store them, so a sidecar that such an agent has stored is left unchanged if it has any
+        check.
         """
         has_checks = not all(map(is_reserved, self._registry.check_ids_of(sidecar.service.id)))
         if has_checks and not self._store.is_from_newer_consul(sidecar.service.id):
@@ -768,12 +797,12 @@ def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored:
 
 
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
-    """Return whether `previous` is passing for another address, program or service than `spec` examines."""
+    """Return whether `previous` is passing, but examines a different address, program or service than `spec` does."""
     return previous.check.status == PASSING and previous.spec is not None and hash_target(previous.spec) != hash_target(spec)
 
 
 def _is_of_other_service(entry: CheckEntry, service_id: str) -> bool:
-    """Return whether both name a service, and not the same one."""
+    """Return whether the check `entry` belongs to a service other than `service_id`. False if either side means the node."""
     return bool(service_id) and fold(entry.check.service_id) not in ("", fold(service_id))
 
 
@@ -792,6 +821,9 @@ def _stop_runner(runner: Runner | None) -> None:
 
 
 def _log_unusable(name_warnings: list[str], checks: list[CheckSpec], **subject: str) -> None:
-    """Log what cannot work in a registration through the API, because few clients show the warnings of a response."""
+    """Log the parts of an API registration that cannot work, such as an invalid check target.
+
+    The response has the same warnings, but few clients show them.
+    """
     for text in (*name_warnings, *(text for check in checks for text in find_target_warnings(check, check.check_id))):
         _limited_log.warning("a part of a registration cannot work", **subject, problem=text)

@@ -112,7 +112,10 @@ class CheckStates:
 
 
 def hash_target(spec: CheckSpec) -> int:
-    """Return a checksum of the address, program or service that a check examines. A URL itself may contain a password."""
+    """Return a checksum of the address, program or service that a check examines.
+
+    The checksum is stored instead of the target itself, because a URL may contain a password.
+    """
     addresses = (spec.http, spec.tcp, spec.udp, spec.grpc, spec.h2ping, spec.alias_node, spec.alias_service)
     programs = (spec.args, spec.script_args, spec.docker_container_id, spec.os_service)
     return zlib.crc32(ascii([each or None for each in (*addresses, *programs)]).encode())

@@ -1,11 +1,29 @@
-"""Anti-entropy: copies the agent's services and checks to the catalog and repairs differences.
+"""Anti-entropy: the background task that copies the agent's services and checks to the catalog, and repairs differences.
 
-The syncer keeps a `CatalogView`: the content that the catalog should have after all reads and updates. After a local change, it
-compares the local state with this view and pushes the differences at once. Several changes in one loop iteration are pushed
-together. About once a minute, a full sync reads the catalog again, to find changes that others have made there. If a push
-fails, the view keeps its old content or marks the record as unknown, so that the next push repeats it.
+The agent is the authority for its own services, but clients read the catalog on the servers. The catalog must follow each change
+quickly, even though calls fail and other programs can write to the catalog too.
 
-`order.py` decides which updates a push sends, and in which order. This module has the schedule and makes the calls.
+Terms:
+
+- The *view* is what the agent believes the catalog has for its node: the last read, plus all updates since (`diff.CatalogView`).
+- A *push* compares the local state with the view, and sends the differences. `order.py` decides their order.
+- A *full sync* reads the view from the catalog again, and then pushes.
+
+The rule: a local change causes a push at once, and changes in the same loop iteration share one push. A full sync runs at the
+start, every one to two minutes (less often in large clusters), and soon after a failure. The view takes over an update only if
+the servers accept it, so a failed update remains a difference and is sent again. An update that ACLs refuse is repeated only
+after the next full sync. If only a check's output changes, its push is deferred by about `check_update_interval`.
+
+Example:
+
+1. A client registers `web`. The view lacks `web`, so a push sends `Catalog.Register`.
+2. The call times out. It may have taken effect, so the view marks `web` as unknown.
+3. Within about a second, a full sync reads the catalog. `web` is missing, so it is sent again, and accepted.
+4. Later, an operator deletes `web` from the catalog. The view still has it, so nothing happens at first.
+5. The next periodic full sync finds that `web` is missing, and registers it again.
+
+A queue of changes with retries would not be enough: it would never notice step 4, and it would grow during an outage. Reading the
+catalog before every push would work, but would add two reads to every change.
 
 Source: Consul documentation, "anti-entropy". The intervals are Consul's.
 """
@@ -53,7 +71,7 @@ from .services import LocalState
 _log = logging.getLogger(__name__)
 
 _FULL_SYNC_SECONDS: Final = 60.0
-"""Interval between full syncs. A random part is added to this interval and to the following ones."""
+"""Minimum interval between periodic full syncs. A random delay is added, as it is to the pauses before retries."""
 _MAX_RETRY_SECONDS: Final = 15.0
 _FIRST_RETRY_SECONDS: Final = 0.5
 """Pause after the first failure. It is short because a cluster that is starting soon has a leader. It doubles each time."""
@@ -64,13 +82,19 @@ _JOIN_STAGGER_SECONDS: Final = 3.0
 """Longest delay of the full sync after a server has joined."""
 _CONFIRMATION_SECONDS: Final = 5.0
 _CONFIRMATION_INTERVAL: Final = 0.5
-"""Time for which the catalog is checked often after other agents had wrong information about this one."""
+"""Interval between full syncs during the `_CONFIRMATION_SECONDS` after other agents had wrong information about this agent.
+
+For example, they considered it failed. The servers may then be about to deregister it, which the agent must undo quickly.
+"""
 _FIRST_SYNC_SECONDS: Final = 3.0
 _MAX_WAIT_SECONDS: Final = 1.0
 """Longest time that a request waits until its change is in the catalog."""
 _WAITS_PER_SECOND: Final = 10.0
 _WAIT_BURST: Final = 100
-"""Limit for such waits. Thousands of registrations in a row take three times as long if each needs a sync of its own."""
+"""Maximum number of requests in a burst that wait until their change is in the catalog. Then `_WAITS_PER_SECOND` applies.
+
+Without this limit, each of thousands of registrations in a row would need its own sync, which takes three times as long.
+"""
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 
@@ -120,7 +144,7 @@ class Syncer:
         self._refused: dict[tuple[str, ...], Update] = {}
         """Updates that ACLs have denied since the last full sync, by subject and token."""
         self._errors: list[DiscoveryError] = []
-        """Other errors of the running push."""
+        """Errors of the running push, except refusals by ACLs."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
         self._order = SyncOrder(identity, local.service_entries, local.check_entries, local.check_ids_of, tokens, self._deferrals)
         self._wake = asyncio.Event()
@@ -128,16 +152,19 @@ class Syncer:
         self._confirm_until = 0.0
         self._late_updates_until = 0.0
         self._failed_at = 0
-        """Index of the last failure of this node that a full sync has found."""
+        """Raft index at which the servers last marked this node as failed (`serfHealth` critical), as seen by a full sync."""
         self._pauses = 0
         self._failures = 0
         self._synced_once = asyncio.Event()
         self._first_sync_deadline = 0.0
         self._next_sync_ended = asyncio.Event()
-        """Set at the end of the next sync that starts. A running one may have missed the latest changes."""
+        """Event that is set when the next sync to start has ended.
+
+        A sync that is already running may have missed the latest changes.
+        """
         self._wait_limit = TokenBucket(_WAITS_PER_SECOND, _WAIT_BURST, now=0.0)
         self._is_stalled = False
-        """Whether a request has waited in vain since the last successful sync."""
+        """Whether `wait_for_sync` has timed out since the last successful sync. While this is true, requests do not wait."""
         self._task: asyncio.Task[None] | None = None
 
     # --- Control -----------------------------------------------------------------------------------------------------
@@ -183,9 +210,9 @@ class Syncer:
             self.request_full_sync(stagger=False)
 
     async def wait_for_sync(self) -> None:
-        """Wait for the attempt to push the change that the caller has just made.
+        """Wait until the syncer has tried to send the caller's latest change to the catalog, but at most `_MAX_WAIT_SECONDS`.
 
-        The agent must remain usable without servers. So the wait is short, and after one timeout there is none until they reply.
+        The agent must remain usable without servers. So after one timeout, this returns at once until a sync has succeeded.
         """
         if not self._order.is_dirty or self._is_stalled or not self._wait_limit.try_acquire(asyncio.get_running_loop().time()):
             return
@@ -274,7 +301,10 @@ class Syncer:
                 self._next_sync_ended = asyncio.Event()
 
     def _has_waited_for_first_leader(self, error: DiscoveryError, started: float) -> bool:
-        """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""
+        """Return whether the agent's first sync failed after waiting at a server for a leader to be elected.
+
+        That wait counts as the pause before the retry, so the caller retries at once.
+        """
         waited_seconds = asyncio.get_running_loop().time() - started
         return not self._synced_once.is_set() and error.kind is ErrorKind.NO_LEADER and waited_seconds >= _FIRST_RETRY_SECONDS
 
@@ -343,7 +373,10 @@ class Syncer:
             self._on_synced_while_failed(failed_at)
 
     def _report_foreign_records(self, view: CatalogView) -> None:
-        """Warn about the services and checks in `view` that were written since the last sync, and that the next push removes."""
+        """Warn about services and checks that another program has added to this node in the catalog.
+
+        The next push removes them.
+        """
         plan = self._order.plan(view)
         for kind, keys, known in (
             ("service", plan.deregister_services, self._order.view.services),
@@ -357,9 +390,10 @@ class Syncer:
                 )
 
     async def _remove_deregistered_everywhere(self, missing: Container[str]) -> None:
-        """Remove services that were deregistered everywhere after their registration here, instead of registering them again.
+        """Remove the local services that were "deregistered everywhere", so that the sync does not register them again.
 
-        `missing` are the IDs of the services that the catalog lacks.
+        Such a deregistration removes the service from the catalog, and leaves a marker for this agent in the KV store. A service
+        that was registered here after the marker was written stays. `missing` has the IDs of the services that the catalog lacks.
         """
         node = self._order.identity.name
         for entry in await self._read_markers():
@@ -384,9 +418,9 @@ class Syncer:
             await self._delegate.call(methods.KVS_APPLY, KVSRequest(op="delete", dir_ent=DirEntry(key=entry.key), **scope))
 
     async def _read_markers(self) -> Sequence[DirEntry]:
-        """Return the markers of services that were deregistered everywhere.
+        """Return the KV entries (markers) that tell this agent which of its services were deregistered everywhere.
 
-        Read them from the leader: a follower may lag behind the server that reported the services as missing.
+        Read them from the leader, because a follower may lag behind the server that reported the services as missing.
         """
         identity = self._order.identity
         request = KeyRequest(
@@ -426,9 +460,10 @@ class Syncer:
         )
 
     async def _adopt_tags(self, service_ids: Iterable[str]) -> bool:
-        """Adopt the tags that other programs have set, before these services are registered. Return whether the plan is outdated.
+        """Copy the catalog's tags to the services with `enable_tag_override`, so that registering them does not undo an override.
 
-        Read them from the leader: the view may lack an override, and a follower may lack the owner's last change.
+        Do nothing unless `service_ids` has such a service. Return whether the caller must compute its plan again. The tags are
+        read from the leader, because the view may lack an override, and a follower may lack the owner's last change.
         """
         entries, overrides = self._local.service_entries, self._local.tag_overrides
         if not any(entries[key].service.enable_tag_override and not overrides.is_pending(key) for key in service_ids):
@@ -471,7 +506,10 @@ class Syncer:
             self._local.switches.clear()
 
     async def _run_steps(self, steps: Steps[T]) -> T:
-        """Do what `steps` yields, and return its result."""
+        """Run a generator from `order.py`: send each update that it yields, and pass the outcome back.
+
+        Return its final result.
+        """
         reply: Any = None
         with closing(steps):
             while True:
@@ -522,7 +560,7 @@ class Syncer:
         return "Node", update.node, self._metrics.acl_blocked_node_registration
 
     def _add_author(self, request: _Update) -> _Update:
-        """Add who has switched maintenance mode to the update that begins or ends it."""
+        """Return `request` with the identity of the caller who changed maintenance mode, if it begins or ends that mode."""
         if isinstance(request, RegisterRequest):
             begins, check_ids = True, [check.check_id for check in list_checks(request)]
         else:

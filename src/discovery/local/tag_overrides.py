@@ -1,7 +1,10 @@
-"""Tags of services with `enable_tag_override`, which both their owner and other programs may set.
+"""Tags of services with `enable_tag_override`, which both the service's owner and other programs may set.
 
-When the owner changes the tags of a definition, they count until the catalog has them. After that the catalog's tags count, also
-if the owner repeats the definition. The records are on disk, because a file may change while the agent is stopped.
+The *owner* is the client or file that registers the service at this agent. Other programs write tags directly to the catalog.
+When the owner changes the tags in its definition, these tags win until they have reached the catalog. After that, the catalog's
+tags win, even if the owner registers the same definition again.
+
+The owner's last tags are stored on disk, because a configuration file may change while the agent is stopped.
 """
 
 import logging
@@ -19,7 +22,10 @@ _log = logging.getLogger(__name__)
 
 
 class TagOverrides:
-    """Origin of the tags of each such service. A service has no record after an upgrade or the loss of the data directory."""
+    """Record of the owner's tags and the current tags of each service with `enable_tag_override`.
+
+    A service may have no record after an upgrade, or after the loss of the data directory.
+    """
 
     def __init__(self, folder: Folder[SavedTags]) -> None:
         """Read the records. Raises `OSError`."""
@@ -27,16 +33,22 @@ class TagOverrides:
         self._records = FoldedDict((saved.service_id, saved) for saved in folder.load_all())
         self._has_started = False
         self._unconfirmed: dict[tuple[str, tuple[str, ...]], list[str] | None] = {}
-        """Owner's tags at the time of each registration without a reply, by the ID and the tags in it."""
+        """Catalog registrations that got no reply.
+
+        The key is (service ID, tags sent), and the value is the owner's tags at that time.
+        """
 
     def finish_start(self, service_ids: Container[str]) -> None:
-        """Remove the records of all other services. From now on, an unknown service is a new one."""
+        """Remove the records of services that are not in `service_ids`. From now on, a service without a record counts as new."""
         self._has_started = True
         for service_id in [key for key in self._records if key not in service_ids]:
             self.remove(service_id)
 
     def define(self, service: NodeService, present: NodeService | None) -> NodeService:
-        """Record a definition by the owner that replaces `present`. Return it with the tags that count."""
+        """Record the owner's new definition `service`, which replaces `present`. Return the service with the tags that apply.
+
+        If the owner has not changed its tags, these are the current tags, which another program may have overridden.
+        """
         saved = self._records.get(service.id)
         if not service.enable_tag_override:
             self.remove(service.id)
@@ -64,14 +76,18 @@ class TagOverrides:
         return None if saved is None else saved.defined
 
     def record_unconfirmed(self, service: NodeService, defined: list[str] | None) -> None:
-        """Record a registration that may take effect after the owner has changed `defined`. Its tags are then no override."""
+        """Record a catalog registration that got no reply, and so may still take effect later. `defined` are the owner's tags.
+
+        If its tags appear in the catalog after the owner has changed them, they are outdated, and must not be adopted as an
+        override.
+        """
         self._unconfirmed[fold(service.id), tuple(service.tags)] = defined
 
     def forget_unconfirmed(self) -> None:
         self._unconfirmed.clear()
 
     def record_synced(self, service: NodeService, tags: list[str]) -> None:
-        """Record that the catalog has `tags` for the local `service`, and that they count."""
+        """Record that the catalog has `tags` for the local `service`, and that these are now its current tags."""
         saved = self._records.get(service.id)
         defined = saved.defined if saved is not None and saved.is_synced else service.tags
         self._save(SavedTags(service_id=service.id, defined=defined, current=tags, is_synced=True))

@@ -34,7 +34,7 @@ class AcknowledgedWrites:
         return decode_count(os.pread(self._file, _RECORD.size, 0))
 
     def reset(self) -> None:
-        """Store the count 0 durably. The log is then trusted as it is."""
+        """Store the count 0 durably. The next start then accepts the log without checking for lost writes."""
         os.pwrite(self._file, _encode_count(0), 0)
         os.fsync(self._file)
         fsync_dir(self.path.parent)
@@ -56,7 +56,7 @@ def _encode_count(count: int) -> bytes:
 
 
 def decode_count(data: bytes) -> int | None:
-    """Return the count in the content of the file, or None if that is damaged."""
+    """Return the count that is encoded in `data`, the content of the count's file. Return None if `data` is damaged."""
     if len(data) < _RECORD.size:
         return None
     count, checksum = _RECORD.unpack_from(data)

@@ -9,11 +9,14 @@ from .files import LargeFile
 
 _RESERVE_BYTES: Final = 256 << 20
 _RESERVE_FRACTION: Final = 0.1
-"""Limit for the reserve on small file systems. Both values exceed those at which a server refuses writes."""
+"""Maximum fraction of a file system that archives must leave free. It applies if that is less than `_RESERVE_BYTES`.
+
+Both reserves are larger than the free space below which a server refuses writes, so an archive cannot cause that refusal.
+"""
 
 
 class ArchiveFile(LargeFile):
-    """New file that only its owner can read. A write fails before the disk is full."""
+    """New file that only its owner can read. `write` raises `OSError` if it would leave too little space for the Raft log."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, 0o600)

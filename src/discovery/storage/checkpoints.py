@@ -17,9 +17,12 @@ import threading
 from pathlib import Path
 
 THRESHOLD_BYTES = 1 << 20
-"""Bytes written after which the next checkpoint starts. Until the first one the file grows, which slows each fsync."""
+"""Number of written bytes after which the next checkpoint starts.
+
+The value is small, because the write-ahead log grows until the first checkpoint, and an fsync of a growing file is slower.
+"""
 PASSES = 2
-"""Number of checkpoints in the thread. The second one copies the pages written during the first."""
+"""Number of checkpoints in a row that run in the background thread. The second copies the pages written during the first."""
 
 
 class Checkpointer:
@@ -32,7 +35,7 @@ class Checkpointer:
         self._thread: threading.Thread | None = None
 
     def record_write(self, size: int) -> None:
-        """Count `size` written bytes, and start the thread if there are enough."""
+        """Count `size` written bytes. Start a background checkpoint if `THRESHOLD_BYTES` are reached or a further pass is due."""
         self._written += size
         if (self._passes or self._written >= THRESHOLD_BYTES) and self._thread is None:
             self._written = self._written if self._passes else 0
@@ -44,9 +47,11 @@ class Checkpointer:
         return self._thread is not None and not self._thread.is_alive()
 
     def finish(self, writer: sqlite3.Connection) -> None:
-        """Copy the remaining pages after the last pass. After another one, the next `record_write` starts the thread again.
+        """Complete one background checkpoint (a pass). After the last of the `PASSES`, copy the remaining pages with `writer`.
 
-        Raise `sqlite3.Error`, also for an error in the thread: after a failed fsync, a retry proves nothing.
+        After an earlier pass, the next call of `record_write` starts the thread again. Raise `sqlite3.Error` if this call or the
+        thread has failed. The checkpoint is not repeated, because a successful retry after a failed fsync does not prove that the
+        data is on disk.
         """
         self._thread = None
         error, self._error = self._error, None
@@ -57,7 +62,7 @@ class Checkpointer:
             checkpoint(writer)
 
     def wait(self) -> None:
-        """Wait for the thread. No other one starts before `record_write`."""
+        """Wait until the background checkpoint has ended. Only `record_write` can start a new one."""
         if self._thread is not None:
             self._thread.join()
 

@@ -1,9 +1,29 @@
-"""Reader for the intact rows of a damaged log. It changes no file, and the log must not be open.
+"""Reader that extracts the intact rows from the SQLite files of a damaged Raft log. It changes no file. The log must be closed.
 
-SQLite refuses a whole file for one wrong bit in its header, and ignores all frames after a damaged one in its write-ahead log.
-Each of our rows has a checksum, so this module reads the pages itself and skips only what is damaged.
+A repair needs every entry that has survived. It must also know whether anything is missing at the end of the log, because a
+server that has forgotten an acknowledged entry or its vote must not vote again.
 
-Format: https://www.sqlite.org/fileformat2.html.
+Terms (https://www.sqlite.org/fileformat2.html):
+
+- A table is a tree of *pages*. Its *leaves* hold the rows, each in a *cell*.
+- The write-ahead log is a sequence of *frames*. A frame is a newer version of one page. Its *salt* is a number that changes
+  whenever SQLite restarts the write-ahead log, so it tells current frames from old ones.
+- A *write* is one transaction of the log. Writes are numbered, and every entry and the *state row* (term, vote, first and last
+  index) store the number of the write that has stored them. A separate file counts the acknowledged writes.
+
+The rule: a row is trusted if its own checksum is right, regardless of the checksums of SQLite. The end of the log is *known* only
+if the rows account for all acknowledged writes, and no damage could hide a newer row.
+
+Example: the log has the entries 1 to 100, and a bit flips in the data of entry 40, which is in the write-ahead log.
+
+1. The reader takes the newest version of each page from the frames, or else from the database file.
+2. It walks through the leaves of the table `entries`. Entry 40 fails its checksum and is skipped.
+3. `terms` therefore lists the entries 1 to 39 and 41 to 100.
+4. Entry 100 has the number of the last acknowledged write, so `is_end_known` is true.
+5. If a snapshot covers entry 40, `salvage.py` can now build a new log without any loss.
+
+Reading the files with SQLite would not work. SQLite ignores all frames after a damaged one, so it would silently lose the entries
+41 to 100. It also refuses a whole file for one wrong bit in its header.
 """
 
 from __future__ import annotations
@@ -24,13 +44,13 @@ from .log import CHECKSUM_SUFFIX, OWNER, PAGE_SIZE, compute_entry_crc, compute_m
 from .wal import FRAME_HEADER_SIZE, HEADER_SIZE
 
 _ENTRIES_ROOT, _STATE_ROOT, _META_ROOT = 2, 3, 4
-"""First pages of the tables, in the order of `log.SCHEMA`."""
+"""Numbers of the root pages of the three tables. SQLite assigns them in the order of `log.SCHEMA`."""
 _TABLE_INTERIOR, _TABLE_LEAF = 5, 13
 _MAX_LOCAL: Final = PAGE_SIZE - 35
 _MIN_LOCAL: Final = (PAGE_SIZE - 12) * 32 // 255 - 23
-"""Limits of the part of a row that is stored in its leaf, in bytes."""
+"""Maximum and minimum number of bytes of a large row that SQLite stores in the leaf. The rest is in overflow pages."""
 _INTEGER_SIZES: Final = (0, 1, 2, 3, 4, 6, 8)
-"""Bytes of an integer, by its serial type."""
+"""Size of an integer in bytes, indexed by its serial type (SQLite's code for the type and size of a value)."""
 _INVALID: Final = (ValueError, TypeError, IndexError, AttributeError, struct.error)
 """Errors that random bytes can cause while they are parsed."""
 
@@ -52,7 +72,7 @@ class _State(NamedTuple):
 
 
 class DamagedLog:
-    """Intact rows of the log at `path`, of which any file may be missing. The methods block, and raise `OSError`."""
+    """Intact rows of the log at `path`. Any of the log's files may be missing. The methods block, and raise `OSError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -66,7 +86,7 @@ class DamagedLog:
         self.hard_state = HardState(self._state.term, self._state.vote)
         """Term and vote. They may be missing or outdated unless `is_end_known`."""
         self.last_index = self._state.last_index
-        """Highest index that is known to have been stored, also if its entry is damaged."""
+        """Highest index that the log is known to have stored, even if the entry at that index is damaged."""
         has_last_row = self._read_entries()
         self.terms = self._select_entries()
         """Terms of the intact entries, by ascending index."""
@@ -84,7 +104,7 @@ class DamagedLog:
 
     @property
     def owner(self) -> ServerId | None:
-        """ID of the server that wrote the log. None if it is damaged."""
+        """ID of the server that wrote the log, or None if the stored ID is missing or damaged."""
         owner = self._meta.get(OWNER)
         if not isinstance(owner, bytes) or self._meta.get(OWNER + CHECKSUM_SUFFIX) not in (None, compute_meta_crc(owner)):
             return None
@@ -94,7 +114,10 @@ class DamagedLog:
         return [self.read(index) for index in self.terms if self._positions[index].kind is EntryKind.CONFIGURATION]
 
     def read(self, index: int) -> Entry:
-        """Return one of the entries in `terms`. Raise `CorruptLog` if it has changed meanwhile."""
+        """Return the entry at `index`, which must be a key of `terms`.
+
+        Raise `CorruptLog` if it has changed since the first read.
+        """
         position = self._positions[index]
         with suppress(*_INVALID):
             found, values = self._parse_row(self._read_page(position.page), position.offset)
@@ -121,7 +144,10 @@ class DamagedLog:
                     yield _State(write, term, vote, base_index, last_index)
 
     def _read_entries(self) -> bool:
-        """Find the intact entries. Return whether the last row was readable, so that no entry can be hidden after it."""
+        """Record the position of each intact entry. Return whether the last row of the table could be read.
+
+        If it could not, the damage may hide further entries at the end of the log.
+        """
         previous, is_readable = self._state.base_index, False
         for number, page in self._find_leaves():
             is_readable = False
@@ -142,11 +168,14 @@ class DamagedLog:
         return is_readable
 
     def _is_deleted(self, index: int, write: int) -> bool:
-        """Return whether the state row shows that an entry is left from before a deletion."""
+        """Return whether the state row shows that this entry was deleted, by a compaction or by a truncation of the log."""
         return index <= self._state.base_index or (index > self._state.last_index and write <= self._state.write)
 
     def _is_newer(self, page: bytes) -> bool:
-        """Return whether a page has a newer row than the tables, as a frame with a damaged page number can."""
+        """Return whether `page` has an entry or a state row that is newer than those found by walking through the tables.
+
+        For example, if the page number in a frame's header is damaged, the walk misses that frame and reads an older page.
+        """
         if page[0] != _TABLE_LEAF:
             return False
         for _, index, values in self._list_rows(page):
@@ -157,15 +186,19 @@ class DamagedLog:
         return any(state.write > self._state.write for state in self._find_states(page))
 
     def _lacks_write(self) -> bool:
-        """Return whether the entries after the state row skip a write. That write has changed the row, so ours is outdated."""
+        """Return whether the write numbers of the entries that were appended after the state row have a gap.
+
+        A write that appends no entry always updates the state row. So a gap means that the state row that was found is outdated.
+        """
         appended = [(index, self._positions[index].write) for index in self.terms if index > self._state.last_index]
         pairs = pairwise([(self._state.last_index, self._state.write), *appended])
         return any(next_write - write > next_index - index for (index, write), (next_index, next_write) in pairs)
 
     def _list_rows(self, page: bytes, extra: int = 0) -> Iterator[tuple[int, int, list[Any]]]:
-        """Yield offset, key and values of each cell in a leaf, or with `extra` of the unused places after them.
+        """Yield the offset, key and values of each cell in a leaf. A cell that cannot be parsed has no values.
 
-        A cell that cannot be parsed has no values.
+        If `extra` is set, read only that many slots after the end of the leaf's cell list. This finds rows that a damaged cell
+        count hides.
         """
         offsets = _list_cells(page, 8, extra)
         for offset in offsets[-extra:]:
@@ -176,7 +209,10 @@ class DamagedLog:
             yield offset, key, values
 
     def _select_entries(self) -> dict[int, int]:
-        """Leave out entries that a leader has replaced. A damaged page number can lead to an outdated page that has them."""
+        """Return the terms of the intact entries by index, without old entries that a leader has since overwritten.
+
+        A damaged page number can point to an outdated page that still has such entries.
+        """
         terms: dict[int, int] = {}
         newest_write = 0
         for index, position in sorted(self._positions.items()):
@@ -192,7 +228,10 @@ class DamagedLog:
     # --- Pages ---
 
     def _find_leaves(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and the content of each leaf with entries, in their order. An unusable page is an empty leaf."""
+        """Yield the page number and content of each leaf of the table `entries`, in key order.
+
+        An unusable page is yielded as zeros.
+        """
         waiting, seen = [_ENTRIES_ROOT], set()
         while waiting:
             number = waiting.pop()
@@ -243,9 +282,10 @@ def _read_file(path: Path) -> bytes:
 
 
 def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
-    """Return number and content of the pages in a write-ahead log up to the last commit, and whether no number is lost.
+    """Parse a write-ahead log. Return its (page number, page) pairs up to the last commit, and whether no page number is lost.
 
-    Later frames with other salts are from earlier use. An earlier one has lost its header, and may have replaced any page.
+    A frame with a different salt after the last commit is left over from earlier use of the file, and is ignored. Before the last
+    commit, a different salt means that the frame's header is damaged, so the frame could belong to any page.
     """
     size = FRAME_HEADER_SIZE + PAGE_SIZE
     frames = [data[start : start + size] for start in range(HEADER_SIZE, len(data) - size + 1, size)]

@@ -1,7 +1,7 @@
-"""The one place at which a simulation makes a disk small, full or slow.
+"""Interface to the disk that lets a simulation make it small, full or slow.
 
-The log, snapshots and state files announce each write here, and all checks of free space read it here. In an agent, `Disk` only
-asks the operating system. No setting replaces it.
+The code that writes the log, snapshots and state files calls `admit_write` before each write, and all checks of free space call
+`measure_space`. In a real agent, `Disk` only asks the operating system, and no configuration can replace it.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ _disk = Disk()
 
 @contextlib.contextmanager
 def use_disk(disk: Disk) -> Iterator[None]:
-    """Give `disk` to all threads of this process within the context."""
+    """Make all threads of this process use `disk` until the context ends."""
     global _disk
     previous, _disk = _disk, disk
     try:

@@ -22,7 +22,10 @@ class CorruptLog(StorageError):
 
 
 class MissingCount(CorruptLog):
-    """Used log without a valid count of its acknowledged writes. Its newest writes may be lost."""
+    """Error for a log that has been written to, but whose count of acknowledged writes is missing or invalid.
+
+    Without the count, the server cannot tell whether the newest writes are lost.
+    """
 
 
 class UnsupportedFormat(StorageError):
@@ -38,7 +41,7 @@ class DataDirectoryLocked(StorageError):
 
 
 class DataDirectoryOwnerMismatch(StorageError):
-    """Data directory of a different server. This server must not continue that server's votes and acknowledgements."""
+    """Error for a data directory that belongs to a different server, whose log and vote this server must not take over."""
 
     def __init__(self, directory: Path, owner: str, server_id: ServerId) -> None:
         super().__init__(f"{directory} belongs to server {owner}, not to {server_id}")

@@ -19,13 +19,13 @@ from .disk import admit_write
 LOG_FILE: Final = "raft.db"
 """Name of the file with the Raft log and vote, in the server's Raft directory."""
 SNAPSHOTS: Final = "snapshots"
-"""Name of the snapshot directory, in the same directory."""
+"""Name of the snapshot directory, in the server's Raft directory."""
 INFO_FILE: Final = "peers.info"
-"""Name of a file that the first start writes to the same directory, after it has created the log."""
+"""Name of a file in the Raft directory that the first start writes after creating the log. It proves that a log has existed."""
 SYNC_BYTES: Final = 4 << 20
-"""Bytes of a `LargeFile` that may wait for the disk."""
+"""Number of bytes that are written to a `LargeFile` between two calls of fsync."""
 RELEASE_BYTES: Final = 32 << 20
-"""Bytes of a deleted file that are freed at once."""
+"""Maximum number of bytes of a deleted file that are freed in one step."""
 _RELEASE_PAUSE: Final = 0.01
 
 
@@ -58,7 +58,7 @@ class LargeFile:
         self._file.close()
 
     def discard(self) -> None:
-        """Close and delete the file, also on a full disk. May be called twice."""
+        """Close and delete the file. This works even on a full disk, and may be called twice."""
         # Closing writes the buffer, which fails again after a failed write. The descriptor is closed nevertheless.
         with contextlib.suppress(OSError):
             self._file.close()
@@ -154,10 +154,11 @@ def atomic_write(
     may_replace: bool = True,
     is_durable: bool = True,
 ) -> None:
-    """Write a state file, so that it has either its old or its new content, also after a crash. Raise `OSError`.
+    """Write a file atomically: even after a crash, it has either its old or its new content. Raise `OSError`.
 
-    The file gets `mode`, reduced by the umask, or the mode and owner of `like`. Without `may_replace`, raise `FileExistsError` if
-    it exists. Without `is_durable`, do not wait for the disk: a power loss may then damage the file, and its reader must cope.
+    The file gets `mode`, reduced by the umask, or the mode and owner of `like`. If `may_replace` is false and the file exists,
+    raise `FileExistsError`. If `is_durable` is false, skip fsync: a power loss may then damage the file, and its reader must
+    handle that.
     """
     # Each update of a TTL check gets here, so this avoids the cost of `Path` objects and of a buffered file.
     folder, slash, name = str(path).rpartition("/")

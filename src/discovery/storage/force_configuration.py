@@ -22,7 +22,7 @@ from .log import LogStore
 from .recovery import RecoveredState
 
 TERM_GAP = 1000
-"""Number of elections that the lost servers may have held among themselves."""
+"""Amount by which a forced configuration raises the term. The lost servers are assumed to have held fewer elections than this."""
 
 
 def latest_configuration(recovered: RecoveredState) -> Configuration:

@@ -1,15 +1,30 @@
 """Durable Raft log, term and vote in an SQLite database. Each write is one transaction with one fsync.
 
-SQLite drops an interrupted transaction at the end of its write-ahead log. It was never acknowledged. This module checks
-everything older and reports missing or changed data, so the log never becomes shorter unnoticed:
+Raft is only safe if a server never forgets a write that it has acknowledged. SQLite appends each transaction to its *write-ahead
+log* (`raft.db-wal`), and a *checkpoint* later copies the changed pages to the database file. At a start, SQLite silently drops an
+invalid end of the write-ahead log. That is right for a write that a crash has interrupted, but wrong for an acknowledged write
+that was damaged later.
 
-* Writes are numbered. Each entry stores the number of its write, and a CRC over all its fields.
-* The state row stores which entries must exist after the last write that did more than append. Writes that only append do not
-  update it, and so change one page instead of two.
-* The number of the newest write is compared with the count of acknowledged writes (`acknowledged_writes`). A used log without
-  that count is refused.
-* The write-ahead log must not have older rows than the database file.
-* SQLite checks its pages, and the tables must be exactly those of `SCHEMA`. Other damage would only make a later write fail.
+The rule: the log never becomes shorter or changes unnoticed. Opening and loading it raise `CorruptLog` unless these checks pass:
+
+- Writes are numbered. Each entry stores the number of its write, and a CRC over all its fields.
+- The *state row* stores the term, the vote and the range of entries that must exist. A write that only appends entries does not
+  update this row, and so changes one page instead of two.
+- The number of the newest write must reach the count of acknowledged writes, which is in a separate file
+  (`acknowledged_writes.py`). A log that has been written to is refused without that count.
+- The write-ahead log must not have older rows than the database file.
+- SQLite's own check of its pages must pass, and the tables must be those of `SCHEMA`. Other damage would only make a later write
+  fail.
+
+Example:
+
+1. Write 7 appends the entries 20 and 21. After the fsync, the count becomes 7, and `append` returns.
+2. The process crashes in the middle of write 8. At the next start, SQLite drops that write. The newest write is 7, which matches
+   the count, so the server starts. No other server was told that write 8 was stored.
+3. If a bit flips in write 7 instead, SQLite drops that write too. The newest write is then 6, but the count is 7, so the log is
+   reported as damaged. `replacement.py` handles the repair.
+
+A checksum in each entry would not be enough: after step 3, all remaining entries are intact, and the log just looks shorter.
 
 The database reuses the pages of deleted entries. Only `shrink` returns them to the file system.
 """
@@ -56,20 +71,23 @@ FORMAT_VERSION = b"2"
 COMPACTION_STEP = 2048
 """Maximum number of entries deleted in one transaction, so that compaction does not delay other writes."""
 COMPACTION_STEP_BYTES = 16 << 20
-"""Size of the entries at which such a step ends early. SQLite reads all pages of an entry to delete it."""
+"""Size of deleted entries at which a compaction step ends early. SQLite reads all pages of an entry to delete it."""
 MIN_SHRINK_BYTES = 1 << 20
-"""Space for which it is worth replacing the content of the database."""
+"""Minimum number of bytes that `shrink` must be able to free. For less, it does not rewrite the database."""
 LARGE_WAL_BYTES = 4 * THRESHOLD_BYTES
-"""Size of a write-ahead log that only a burst of writes has needed."""
+"""Size of the write-ahead log above which `shrink` truncates it. Only a burst of writes makes it this large."""
 LARGE_WRITE_BYTES = 64 << 10
-"""Size of a write beside which a further statement costs nothing."""
+"""Minimum size of a write after which the database's size is measured again.
+
+For smaller writes, that query would cost too much.
+"""
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
 PAGE_SIZE = 4096
 OWNER = "server-id"
 _FORMAT = "format"
 CHECKSUM_SUFFIX = "-crc"
-"""End of the key under which the table `meta` has the checksum of another value. Release 0.2.0 stores none."""
+"""Suffix for checksum keys in the table `meta`: `server-id-crc` has the checksum of `server-id`. Release 0.2.0 stores none."""
 
 _DISK_ERRORS = frozenset(
     {
@@ -83,7 +101,10 @@ _DISK_ERRORS = frozenset(
 )
 
 _NO_SPACE_ERRORS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE})
-"""Errors after which SQLite undoes the transaction. A failed fsync has a different code, also if there is no space."""
+"""SQLite's error codes for a full disk, after which it rolls the transaction back.
+
+A failed fsync has a different code, even if a full disk has caused it.
+"""
 
 SCHEMA = (
     "CREATE TABLE entries (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, kind INTEGER NOT NULL, write INTEGER NOT NULL,"
@@ -99,7 +120,10 @@ _Row = tuple[int, int, int, int, bytes, int]
 
 
 class StoredLog(msgspec.Struct, frozen=True):
-    """Content of a stored log. `entries` follow `base_index`, up to which the log was deleted. They may be an outline."""
+    """Content of a stored log. The entries up to `base_index` have been deleted, and `entries` are those after it.
+
+    For a large log, `entries` is only an outline: it omits some older entries to save memory (`raft.restart.outline`).
+    """
 
     hard_state: HardState
     base_index: int
@@ -107,7 +131,10 @@ class StoredLog(msgspec.Struct, frozen=True):
 
 
 class LogStore:
-    """Stored log of one server. Any thread may use it, but only one at a time. `read` may run beside the other methods."""
+    """Raft log of one server on disk.
+
+    Any thread may use it, but only one at a time. The exceptions are `read` and `measure_growth`, which may run during a write.
+    """
 
     def __init__(self, path: Path, *, is_temporary: bool = False) -> None:
         """Open or create the database at `path` and lock it. Raise `DataDirectoryLocked`, `CorruptLog` or `StorageFailed`.
@@ -122,11 +149,14 @@ class LogStore:
         self._writes = 0
         self._broken = False
         self._page_bytes = 0
-        """Size of the database, with the pages in the write-ahead log, after the last large write."""
+        """Size of the database in bytes, including pages that are still in the write-ahead log.
+
+        Measured after each large write.
+        """
         self.unused_bytes = 0
         """Size of the free pages when the database was opened."""
         self.is_shrinking = False
-        """Whether `compact_step` has yet to shorten the files after `shrink`."""
+        """Whether `shrink` has begun to free space, and `compact_step` must still be called to shorten the files."""
         self._reader: sqlite3.Connection | None = None
         self._reader_lock = threading.Lock()
         try:
@@ -164,7 +194,7 @@ class LogStore:
         return None if owner is None else ServerId(owner.decode(errors="replace"))
 
     def load(self, recent_bytes: float = math.inf) -> StoredLog:
-        """Verify all stored data, and return it with an `outline` of the entries.
+        """Verify all stored data, and return it. Of a large log, return only an outline of the entries (`raft.restart.outline`).
 
         Raise `CorruptLog` with the index of the first missing or damaged entry.
         """
@@ -186,9 +216,10 @@ class LogStore:
                 yield self._verify(expected, row)
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries from `low` to `high` (inclusive), but end with the one that reaches `max_bytes` in total.
+        """Return the entries from `low` to `high` (inclusive).
 
-        Return none if the entry at `low` is not stored. Raise `CorruptLog` or `StorageFailed`. Writes do not wait for this.
+        Stop early after the entry with which their size reaches `max_bytes`. Return an empty list if the entry at `low` is not
+        stored. Raise `CorruptLog` or `StorageFailed`. This does not block writes.
         """
         entries: list[Entry] = []
         with self._reader_lock:
@@ -231,17 +262,18 @@ class LogStore:
             self.copy_wal_to_database()
 
     def copy_wal_to_database(self) -> None:
-        """Make the database file complete, unless the disk is full. Raise `StorageFailed`.
+        """Copy the write-ahead log into the database file, unless the disk is full. Raise `StorageFailed`.
 
-        That file alone must not show a single server once there are others (`replacement.trust_without_count`).
+        This is needed after a membership change. If the write-ahead log were lost, the database file might otherwise show this
+        server as the only member, and `replacement.trust_without_count` would wrongly trust it.
         """
         with self._checkpointing():
             truncate_wal(self._database)
 
     def compact_step(self, up_to: int) -> None:
-        """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`.
+        """Delete a limited number of the entries up to `up_to`, or continue a `shrink`. Raise `StorageError`.
 
-        Also repeat while `is_shrinking`. Raises `StorageError`.
+        Call this repeatedly until `base_index` is `up_to` and `is_shrinking` is false. Other writes can run between the calls.
         """
         if self.is_shrinking:
             self._shorten_files()
@@ -269,8 +301,9 @@ class LogStore:
     def shrink(self, up_to: int, max_bytes: int) -> None:
         """Begin to return unused space to the file system. `compact_step` continues. Raise `StorageError`, but not `DiskFull`.
 
-        If the entries after `up_to` have at most `max_bytes`, and are the smaller part of the file, they replace the database.
-        That is one write of their size, however large the file is. A durable snapshot must cover the entries up to `up_to`.
+        The database is replaced by a copy that has only the entries after `up_to`, if these entries have at most `max_bytes` and
+        fill at most half of the file. That costs one write of their size, however large the file is. A durable snapshot must
+        cover the entries up to `up_to`.
         """
         up_to = max(up_to, self._base_index)
         if up_to > self._last_index:
@@ -315,10 +348,10 @@ class LogStore:
                 self._page_bytes = 0
 
     def _shorten_files(self) -> None:
-        """Cut a part of the unused end off the database file, or finish with a checkpoint.
+        """Cut `RELEASE_BYTES` off the unused end of the database file. If less is left, end the shrinking with a checkpoint.
 
-        A checkpoint would cut off all at once, which delays each fsync on the file system by about 0.2 s for each gigabyte.
-        Only a checkpoint or a read that began before `shrink` could still use these pages.
+        A checkpoint alone would free all the space at once, which delays each fsync on the file system by about 0.2 s per
+        gigabyte. Cutting is safe while no checkpoint and no read is running, because nothing else can still use those pages.
         """
         with self._checkpointing():
             size = self.path.stat().st_size - RELEASE_BYTES
@@ -330,7 +363,10 @@ class LogStore:
 
     @contextmanager
     def _checkpointing(self) -> Iterator[None]:
-        """Exclude reads and other checkpoints. Give up if the disk is full, and raise `StorageFailed` for other errors."""
+        """Run the block while no read and no other checkpoint runs.
+
+        Ignore a full disk, and raise `StorageFailed` for other errors.
+        """
         self._checkpointer.wait()
         try:
             with self._reader_lock:
@@ -342,11 +378,14 @@ class LogStore:
                 raise StorageFailed(f"{self.path}: {error}") from error
 
     def _measure_pages(self, pragma: str) -> int:
-        """Return the bytes of the pages that a pragma counts."""
+        """Return the size in bytes of the pages that `pragma` counts, such as `page_count` or `freelist_count`."""
         return int(self._database.execute(f"SELECT {pragma} * page_size FROM pragma_{pragma}, pragma_page_size").fetchone()[0])
 
     def measure_growth(self) -> int:
-        """Return the bytes that the next checkpoint adds to the file, apart from small writes. May run beside other methods."""
+        """Return by how many bytes the next checkpoint will grow the database file. Recent small writes are not counted.
+
+        This may run concurrently with other methods.
+        """
         return max(0, self._page_bytes - self.path.stat().st_size)
 
     def reset(self, meta: SnapshotMeta) -> None:
@@ -428,9 +467,10 @@ class LogStore:
             raise _to_storage_error(self.path, error) from error
 
     def _configure(self) -> None:
-        """Enable one fsync per transaction unless the log is temporary. Replace automatic checkpoints with `checkpoints`.
+        """Set SQLite's options: one fsync per transaction unless the log is temporary, and no automatic checkpoints.
 
-        Without secure deletion, compaction needs little space. With it, SQLite would write zeros over all deleted entries.
+        `checkpoints.py` runs the checkpoints instead. Secure deletion is off, because it writes zeros over all deleted entries,
+        so that a compaction would need much free space.
         """
         # `damaged_log` relies on this layout, and a build of SQLite may have other defaults. Only an empty file can change it.
         self._database.execute(f"PRAGMA page_size = {PAGE_SIZE}")
@@ -440,9 +480,9 @@ class LogStore:
             self._database.execute(f"PRAGMA {setting}")
 
     def _check_acknowledged_writes(self) -> None:
-        """Raise `CorruptLog` if acknowledged writes are missing, or may be. Create the count of a log without writes.
+        """Raise `CorruptLog` if acknowledged writes are missing or may be missing. For a new log, create the count of writes.
 
-        Open the database read-only: opening it for writing would delete the damaged write-ahead log.
+        The database is opened read-only here, because opening it for writing would delete a damaged write-ahead log.
         """
         acknowledged = self._acknowledged_writes.read()
         if acknowledged == 0:
@@ -581,7 +621,11 @@ def lock_log(path: Path) -> int:
 
 
 def _check_header(path: Path) -> None:
-    """Raise `CorruptLog` for damage after which SQLite would delete the write-ahead log, or only refuse to write."""
+    """Raise `CorruptLog` for two kinds of damage that SQLite does not report when it opens the database.
+
+    If the database file is missing or empty, SQLite deletes the write-ahead log. If the header has an invalid write version,
+    SQLite opens the file and refuses only the later writes.
+    """
     header, wal = b"", path.with_name(path.name + "-wal")
     with suppress(FileNotFoundError), path.open("rb") as file:
         header = file.read(19)
@@ -592,7 +636,7 @@ def _check_header(path: Path) -> None:
 
 
 def _is_unused(path: Path) -> bool:
-    """Return whether the database shows no write since its creation, which a crash may have interrupted."""
+    """Return whether nothing has been written to the database since it was created. An interrupted creation also counts."""
     # A crash before the first table can leave a rollback journal, with which SQLite refuses a read-only connection.
     if sum(file.stat().st_size for file in (path, path.with_name(path.name + "-wal")) if file.exists()) <= PAGE_SIZE:
         return True
@@ -603,9 +647,10 @@ def _is_unused(path: Path) -> bool:
 
 
 def _read_copied_writes(uri: str) -> Iterator[int]:
-    """Yield the writes of the state row and of the last entry in the database file alone. An invalid row counts as 0.
+    """Yield the write numbers of the state row and of the last entry, as the database file has them without its write-ahead log.
 
-    If the write-ahead log is cut after a checkpoint, its remaining frames hide these newer pages.
+    An invalid row yields 0. The caller uses the numbers to detect a write-ahead log that was truncated after a checkpoint: its
+    remaining old frames would hide the newer pages of the database file.
     """
     # A crash during a checkpoint leaves a file that is not consistent without the write-ahead log.
     with suppress(sqlite3.Error), closing(sqlite3.connect(f"{uri}?immutable=1", uri=True)) as database:

@@ -29,7 +29,7 @@ from .salvage import Remains, salvage_without_loss
 from .snapshots import SnapshotStore
 
 DAMAGED: Final = "damaged"
-"""Reason for files that have failed a check. `operator recover` reads those, and no others."""
+"""Prefix of the folders with files that have failed an integrity check. `operator recover` reads only these folders."""
 REPLACEMENT: Final = "replacement"
 _NEW: Final = "new"
 _EMPTY_LOG_BYTES: Final = 256 << 10
@@ -52,9 +52,10 @@ def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Pa
 
 
 def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
-    """Replace damaged files by their intact parts, if these have all that the server needs, and keep its vote.
+    """Repair the damaged files without help from other servers, if their intact parts have all that the server needs.
 
-    Return the folder with the damaged files, or None if something is missing. Raise `DataDirectoryOwnerMismatch`.
+    The server keeps its vote. Return the folder to which the damaged files were moved, or None if such a repair would lose data.
+    Raise `DataDirectoryOwnerMismatch`.
     """
     remains = Remains(directory)
     if (owner := remains.log.owner) not in (None, server_id):
@@ -102,7 +103,10 @@ def list_set_aside(directory: Path, reason: str = DAMAGED) -> list[Path]:
 
 
 def replace_files(directory: Path, name: str, create: Callable[[Path], None]) -> Path:
-    """Replace log and snapshots by the durable ones that `create` writes to a folder. Return the folder `name` with the old."""
+    """Replace the log and the snapshots with new ones. Move the old files to the folder `name`, and return that folder.
+
+    `create` receives the path of a new folder, and must write the new files there durably.
+    """
     partial = directory / f"{REPLACEMENT}.partial"
     with _locked(directory):
         _finish(directory)
@@ -148,7 +152,11 @@ def _move(names: tuple[str, ...], source: Path, target: Path) -> None:
 
 
 def _prune(folders: list[Path]) -> None:
-    """Delete all but the newest folder and the one with the latest entry, which has the data if no rebuild came between."""
+    """Delete all of these folders of old files, except the newest one and the one that has the latest log entry.
+
+    If the files were set aside twice without a rebuild in between, the newest folder is almost empty and an older one has the
+    data.
+    """
     if len(folders) > 1:
         latest = max(reversed(folders), key=_find_last_entry)
         for folder in folders[:-1]:

@@ -1,7 +1,25 @@
-"""A new log from the intact parts of damaged ones, of one server or of several.
+"""Construction of a new Raft log from the intact parts of damaged logs, of one server or of several.
 
-Two logs that have an entry with the same index and term are equal up to it (Raft paper, 5.3). So one can fill the gaps of the
-other. The new log ends before the first entry without an intact copy, because the later ones depend on it.
+Usually the leader rebuilds a server whose files are damaged. But a server may be able to repair itself, and if too many servers
+are damaged, there is no leader. Their files together may still have every entry.
+
+The *remains* of a server are the entries and snapshots in its Raft directory that pass their checksums. A *gap* is an index for
+which it has no intact entry.
+
+The rule: two logs that have an entry with the same index and term are equal up to that entry (Raft paper, 5.3). So one log may
+fill the gaps of another only up to such a point. All entries of one term come from one leader, so it is enough that both logs
+have entries of the same term. The new log starts at the newest matching snapshot. It ends before the first entry without an
+intact copy, because later entries depend on that entry.
+
+Example: server A has the entries 1 to 100, and has lost entry 40. Server B has the entries 1 to 80, and has lost entry 60.
+
+1. Both have entry 80 with term 3, so their logs are equal up to index 80.
+2. Starting from A, entry 40 is taken from B. The result ends at index 100.
+3. Starting from B, entry 60 is taken from A. The result ends at index 80.
+4. `salvage` chooses the result whose last entry has the highest term and index: that of step 2.
+
+Taking each index from any server that has it would not work. A server may hold uncommitted entries that a later leader has
+overwritten on the others, and the mixture would be a log that has never existed.
 
 All functions block, and raise `OSError` or `StorageError`. The logs must be closed.
 """
@@ -53,11 +71,11 @@ class Remains:
 
 
 class SalvagedLog(msgspec.Struct, frozen=True):
-    """Places of an intact snapshot and of the entries that follow it."""
+    """Plan for a new log: which server's files provide the snapshot, and which provide each entry after it."""
 
     snapshot: tuple[Remains, SnapshotMeta] | None
     entries: list[Remains]
-    """Directory with an intact copy of each entry, from `base_index + 1` on."""
+    """For each entry from `base_index + 1` on, the source that has an intact copy of it."""
 
     @property
     def base_index(self) -> int:
@@ -96,13 +114,13 @@ def salvage(sources: Sequence[Remains]) -> SalvagedLog:
 
 
 def salvage_without_loss(remains: Remains) -> SalvagedLog | None:
-    """Return a log with all that the server has acknowledged, if the damage has hit nothing that it still needs."""
+    """Return a new log with everything that the server has acknowledged, or None if some of that may be lost."""
     log = salvage([remains])
     return log if remains.log.is_end_known and log.order[1] >= remains.log.last_index and log.order == remains.order else None
 
 
 def _complete(target: Remains, sources: Sequence[Remains]) -> SalvagedLog:
-    """Fill the gaps in the log of `target` from the parts of the others that are equal to it."""
+    """Return the log of `target`, with its gaps filled from those `sources` whose logs provably match it at these indexes."""
     terms, known = dict(target.terms), 0
     # What one source adds can show that another one is equal too.
     while known < len(terms):

@@ -45,7 +45,7 @@ def read_all(chunks: Iterator[bytes]) -> None:
 
 
 class SnapshotStore:
-    """Snapshots of one server. The newest `retain` are stored. Methods may run in worker threads."""
+    """Snapshot files of one server. Only the newest `retain` snapshots are kept. Methods may run in worker threads."""
 
     def __init__(self, directory: Path, retain: int = 2) -> None:
         self.directory = directory

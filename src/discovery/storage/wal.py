@@ -44,9 +44,10 @@ def check_wal(database: Path) -> None:
 
 
 def _parse_frames(path: Path, data: bytes) -> list[_Frame]:
-    """Return all frames.
+    """Return all frames of a write-ahead log.
 
-    Those with a different salt than the header are left from earlier use of the file and count as invalid.
+    A frame whose salt differs from the salt in the file's header is left over from earlier use of the file, and counts as
+    invalid.
     """
     magic, _, page_size, _ = struct.unpack_from(">IIII", data)
     salt = data[16:24]

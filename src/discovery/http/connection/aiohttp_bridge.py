@@ -31,7 +31,7 @@ class BridgedConnection(Protocol):
         """Process the request that was handed to aiohttp. Return whether the connection remains open."""
 
     def on_aiohttp_close(self) -> None:
-        """Close the connection, or only release the protocol if it processes no request."""
+        """Handle a close by aiohttp: close the connection if aiohttp has a request, and otherwise only detach aiohttp."""
 
     def write(self, data: bytes) -> None: ...
 
@@ -59,7 +59,10 @@ class LazyServer:
 
 
 class _WaitingProtocol(asyncio.Protocol):
-    """Buffer for events while aiohttp is being imported. It pauses reading after the first data, which limits its size."""
+    """Stand-in protocol that buffers events while aiohttp is being imported.
+
+    It pauses reading, so that the buffer stays small.
+    """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -86,7 +89,7 @@ class _WaitingProtocol(asyncio.Protocol):
 
 
 class AiohttpBridge(asyncio.Transport):
-    """Protocol of aiohttp on a connection, and its transport."""
+    """Adapter between one of our connections and an aiohttp protocol object. To aiohttp, it looks like the socket's transport."""
 
     def __init__(self, server: LazyServer, connection: BridgedConnection, transport: asyncio.Transport) -> None:
         super().__init__()

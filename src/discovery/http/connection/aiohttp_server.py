@@ -6,7 +6,7 @@ from aiohttp.web import BaseRequest, Server, StreamResponse
 
 
 class SentResponse(StreamResponse):
-    """Response that the connection has already sent."""
+    """Placeholder response for aiohttp that writes nothing, because our connection has already sent the real response."""
 
     def __init__(self, *, keep_alive: bool) -> None:
         super().__init__()

@@ -46,12 +46,18 @@ class BaseConnection(asyncio.Protocol, ABC):
         self.remote = ""
         """IP address of the client. Empty for a socket file."""
         self.is_writable = True
-        """Whether the client has read enough of what was written."""
+        """Whether more data may be written.
+
+        False while the transport's send buffer is full, because the client reads too slowly.
+        """
         self._loop = asyncio.get_running_loop()
         self._budget = budget
         self._counted_bytes = 0
         self._accepts_requests = True
-        """False after the last response. What the client still sends is discarded."""
+        """Whether further requests are accepted.
+
+        It is false after the last response, and any data that arrives then is discarded.
+        """
         self._unread = b""
         """Received data that was not processed yet."""
         self._reading_paused = False
@@ -111,7 +117,10 @@ class BaseConnection(asyncio.Protocol, ABC):
         self._set_deadline(IDLE_TIMEOUT_SECONDS)
 
     def _await_head(self, start: bytes) -> None:
-        """Limit the time and the size of a head that begins with `start`. Raises `MalformedRequest`."""
+        """Wait for the rest of a request's head, with a deadline.
+
+        Raise `MalformedRequest` if `start` is too long or is not HTTP.
+        """
         RequestParser.check_start(start)
         self._set_deadline(min(HEAD_TIMEOUT_SECONDS, self._deadline - self._loop.time()))
 
@@ -122,7 +131,11 @@ class BaseConnection(asyncio.Protocol, ABC):
         self._set_deadline(REFUSAL_TIMEOUT_SECONDS)
 
     def _set_deadline(self, seconds: float) -> None:
-        """Call `_on_deadline` in `seconds`. To be cheap, a later deadline does not replace the timer."""
+        """Call `_on_deadline` in `seconds`, instead of at the previous deadline.
+
+        Replacing the timer for each request would be slow. So a timer that is due earlier keeps running, and then sets the next
+        one.
+        """
         self._deadline = deadline = self._loop.time() + seconds
         if deadline < self._timer_due:
             if self._timer is not None:
@@ -189,7 +202,10 @@ class BaseConnection(asyncio.Protocol, ABC):
             self._drain_waiter = None
 
     def _check_write_progress(self, previous_bytes: int | None) -> None:
-        """Abort the connection if the client has read nothing since `previous_bytes` were unsent. None: the first check."""
+        """Abort the connection if the client has read nothing since the last check, and otherwise schedule the next check.
+
+        `previous_bytes` is the number of unsent bytes at the last check, or None for the first check.
+        """
         unsent_bytes = self._transport.get_write_buffer_size()
         if unsent_bytes == previous_bytes:
             _log.info("closing HTTP connection, the client does not read its response", extra=fields(client=self.remote))

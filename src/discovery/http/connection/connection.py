@@ -1,15 +1,29 @@
 """HTTP connection: receives requests, and answers them from the cache, with a handler, or with the help of aiohttp.
 
-All requests pass through this module, which applies `guard.py` and the deadlines of `base.py`, and refuses malformed requests.
-It processes one request at a time; what arrives meanwhile is buffered. There are three ways to a response:
+Most requests are small and repeat earlier ones, so that a web framework would cost far more than the answer itself. A few stream
+large bodies. Both kinds can arrive on the same connection, and both must obey the same limits.
 
-- The fast path sends cached responses to repeated queries, and reads and writes single keys (`fastpath/`).
-- All other requests are passed to the handlers as soon as they are complete.
-- Requests with a long body, and those whose route says that it streams, are handed to aiohttp (`aiohttp_bridge.py`), which can
-  receive bodies and send responses in parts.
+The *head* of a request is its request line and headers. There are three paths to a response:
 
-Requests are parsed by httptools. h11 needs about thirty times as long, and a subclass of aiohttp's `RequestHandler` would have to
-know its private state to use a connection alternately with it.
+- The *fast path* sends cached responses to repeated queries, and reads and writes single keys (`fastpath/`).
+- The *normal path* runs a handler in a task, as soon as the request is complete.
+- Requests with a long body, and those whose route streams, are handed to *aiohttp* (`aiohttp_bridge.py`), which can receive
+  bodies and send responses in parts.
+
+The rule: this module owns the socket, whichever path answers. It refuses malformed requests, and applies `guard.py` and the
+deadlines of `base.py`. It processes one request at a time, so responses are sent in order. Data that arrives meanwhile is
+buffered, and reading pauses if the buffer grows too large.
+
+Example, on one connection to the leader:
+
+1. `GET /v1/health/service/web` arrives, and is not cached. It is parsed, a handler answers it, and the response is cached.
+2. The same request arrives again. It is parsed and answered from the cache, and its bytes are remembered.
+3. The third time, the bytes alone find the response, which is sent without parsing and without a task.
+4. `PUT /v1/snapshot` arrives with a large body. The connection parses the head, and feeds the body to aiohttp in parts.
+5. After that response, `_end_request` continues with any buffered data. The next request can take the fast path again.
+
+Letting aiohttp own the connection would not work well: a subclass of its `RequestHandler` would have to know its private state in
+order to answer some requests itself. Requests are parsed by httptools, because h11 needs about thirty times as long.
 """
 
 import asyncio
@@ -61,14 +75,14 @@ _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
 _MAX_REFUSED: Final = 100
-"""Connections of one address above its limit that wait for their 429. Further ones are closed at once."""
+"""Maximum number of excess connections per client address that stay open to receive a 429. Further ones are closed at once."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
-"""Maximum size of the data that is buffered during a request, and of a body that is completed before its request is processed."""
+"""Maximum number of bytes that are buffered while a request is in progress. Longer incomplete bodies are streamed via aiohttp."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
-"""Size of the requests that are answered at once. Other callbacks run before the following ones."""
+"""Number of bytes of pipelined requests after which a connection pauses, so that other connections can run."""
 _STOP_POLL_SECONDS: Final = 0.01
 _STREAM_STOP_SECONDS: Final = 1.0
-"""Time that streams, and writes whose client has left, get at a stop."""
+"""Maximum time that a stopping server waits for streaming responses, and for writes whose client has disconnected."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _CARRIAGE_RETURN: Final = 0x0D
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
@@ -101,10 +115,10 @@ class ConnectionLimits:
 
 
 class ConnectionFactory:
-    """Creates the connections of all listeners, and holds what they share.
+    """Factory for the connections of all listeners. It also holds the objects that they share.
 
-    `respond` processes a request. It returns an awaitable, whose result is the encoded response or a
-    `StreamResponse` that was sent already. None: the request must be handed to aiohttp first.
+    `respond` processes a request. It returns an awaitable whose result is the encoded response, or a `StreamResponse` that was
+    already sent. It returns None if the request must first be handed to aiohttp.
     """
 
     def __init__(
@@ -172,25 +186,28 @@ class Connection(BaseConnection):
         self._quota: ClientQuota | None = None
         """Quota in which the connection is counted."""
         self._body_bytes = 0
-        """Received size of the body of the request in progress, unless it was short and arrived at once."""
+        """Number of body bytes of the current request that count towards the memory budget.
+
+        0 for a short body that arrived at once.
+        """
         self._body_paused = False
         """Whether aiohttp cannot take more of the body."""
 
         self._request: HttpRequest | None = None
         """Request in progress."""
         self._event: AuditEvent | None = None
-        """Its event for the audit log, until `_respond` takes it or it is written."""
+        """Audit event of the current request. None once the event is written, or the handler's task has taken it over."""
         self._is_counted = False
-        """Whether the request limits have counted it."""
+        """Whether the current request has already been counted against the request rate limits."""
         self._is_deferred = False
-        """Whether `_process_later` waits."""
+        """Whether buffered requests are waiting for the scheduler to give this client processor time (`_process_later`)."""
         self._task: asyncio.Task[object] | None = None
-        """Handler that processes it, if it is not called by aiohttp."""
+        """Task that produces or sends the response to the current request. It is not set for requests that aiohttp runs."""
         self._response_started = False
         self._is_answered = False
-        """Whether the response is complete, but not the body of the request."""
+        """Whether the response has been sent completely while the request's body is still arriving."""
         self._body: SizedBody | ChunkedBody | None = None
-        """Incomplete body of the request in progress, which aiohttp receives."""
+        """Decoder for the body of the current request, while that body is still arriving."""
         self._blocking_query: BlockingQuery | None = None
         self._refreshing_for: Subscribers | None = None
         """Blocking queries that will receive the response to the request in progress."""
@@ -254,7 +271,7 @@ class Connection(BaseConnection):
         return self._request is not None and not is_stream and not self._transport.is_closing()
 
     def hand_over_task(self) -> None:
-        """Let the server hold the running handler, because a write continues without its client."""
+        """Add the running handler to the server's background tasks, so that a write can finish without its client."""
         if self._task is not None and not self._task.done():
             self._shared.tasks.add(self._task)
 
@@ -307,14 +324,20 @@ class Connection(BaseConnection):
     # --- Limits, blocked endpoints and audit log ---------------------------------------------------------------------
 
     def admit(self, method: str = "GET", route: Route | None = None, subpath: bytes = b"") -> bool:
-        """Return whether the fast path may answer the present request. A cached response has no `route`."""
+        """Return whether limits and blocked endpoints let the fast path answer the current request.
+
+        `route` is None for a cache hit.
+        """
         if self._guard.admits_all or self._is_counted:
             return True
         self._is_counted = self._guard.admits(method, route, route.path + subpath.decode() if route else "", self.remote)
         return self._is_counted
 
     def _begin_event(self, data: bytes) -> bool:
-        """Begin the audit event of the request at the start of `data`. Return whether it needs no call to a server."""
+        """Begin the audit event for the request at the start of `data`.
+
+        Return whether the event is ready, which means that the request's token could be identified without calling a server.
+        """
         head_end, audit = data.find(_END_OF_HEAD), self._guard.audit
         if self._event is None and head_end >= 0 and audit is not None:
             try:
@@ -412,7 +435,10 @@ class Connection(BaseConnection):
             self._process(self._unread)
 
     async def _process_later(self) -> None:
-        """Continue with pipelined requests. Cached responses do not pass the scheduler themselves."""
+        """Wait for the scheduler, and then continue with the buffered requests.
+
+        Cached responses never wait for the scheduler themselves, so without this one client could occupy the event loop.
+        """
         await get_scheduler().wait()
         self._is_deferred = False
         if not self._transport.is_closing():
@@ -426,7 +452,10 @@ class Connection(BaseConnection):
         self._pause_reading(self._body_paused or self._is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
-        """Start the request at `position`. Return its size, without an incomplete body, or 0 if the head is incomplete."""
+        """Parse and start the request at `position` in `data`.
+
+        Return the number of bytes consumed, or 0 if its head is incomplete. If the body is incomplete, only the head is consumed.
+        """
         if data[position] == _CARRIAGE_RETURN and (empty_lines := _EMPTY_LINES.match(data, position)):
             return len(empty_lines[0])
         head_end = data.find(_END_OF_HEAD, position)
@@ -458,7 +487,7 @@ class Connection(BaseConnection):
         return end - position
 
     def _receive_body(self, request: HttpRequest, body: SizedBody | ChunkedBody, data: bytes) -> int:
-        """Complete the body of `request`, or pass it to aiohttp if it is long. Return the number of bytes that belong to it."""
+        """Add `data` to the body of `request`, and return the number of bytes consumed. A long body is passed on to aiohttp."""
         try:
             part, consumed = body.decode(data)
         except MalformedRequest as error:
@@ -485,7 +514,10 @@ class Connection(BaseConnection):
     # --- Requests ----------------------------------------------------------------------------------------------------
 
     def read(self, request: HttpRequest, subscribers: Subscribers | None = None) -> None:
-        """Process `request` without the cache, and pass its response to `subscribers`."""
+        """Process `request` with its handler, bypassing the cache.
+
+        `subscribers` are blocking queries that get the same response.
+        """
         self._request = request
         self._blocking_query = None
         self._refreshing_for = subscribers
@@ -496,7 +528,7 @@ class Connection(BaseConnection):
             self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, response)))
 
     def _send(self, request: HttpRequest, response: EncodedResponse) -> None:
-        """Cache the response if possible, and send it up to a long body."""
+        """Cache the response if possible, and send it. A long body (`response.parts`) is left for the caller to send."""
         if response.cached is not None and request.cache_key is not None and self._fast_path.is_current(request):
             self._cache(request.cache_key, response.cached)
         # It has its own copy of the body, which must not wait for a slow client.
@@ -534,7 +566,10 @@ class Connection(BaseConnection):
         return self._end_response(bool(response.keep_alive))
 
     async def _write_body(self, share: Share, parts: Sequence[bytes] | LazyParts) -> None:
-        """Write a body. If it is large, count it in the agent's limit meanwhile. Raises `ConnectionResetError`."""
+        """Write a response body.
+
+        A large one counts towards the agent's memory limit for responses. Raise `ConnectionResetError`.
+        """
         body, size = (parts, parts.size) if isinstance(parts, LazyParts) else (parts[0], sum(map(len, parts)))
         if size <= LARGE_BYTES:
             share.release()
@@ -567,7 +602,11 @@ class Connection(BaseConnection):
             self._process(data + self._unread)
 
     def send_response(self, response: bytes, shared_end: bytes = b"") -> None:
-        """Send a response of the fast path. `shared_end` equals its end, and is the same object for other connections."""
+        """Send a complete response from the fast path, and continue with the next request.
+
+        `shared_end` may be the last part of `response`, as a bytes object that other connections use too. A large response is
+        sent from that object, so that each connection does not hold its own copy.
+        """
         if self._event is not None:
             self._finish_event(read_status(response))
         if not self._transport.is_closing():
@@ -579,7 +618,10 @@ class Connection(BaseConnection):
         self._end_request()
 
     async def _send_large(self, head: bytes, body: bytes) -> None:
-        """Send a response in parts. The transport would hold all of it, and with TLS a copy for each connection."""
+        """Send a large response piece by piece.
+
+        A single write would leave all of it in the transport's buffer, with TLS as a copy.
+        """
         share = Share(self.remote)
         try:
             self.write(head)
@@ -623,7 +665,7 @@ class Connection(BaseConnection):
         return await charge(self.remote, request.endpoint, self._respond(request, response))
 
     def on_aiohttp_close(self) -> None:
-        """Close the connection, or only release aiohttp if it processes no request."""
+        """Handle a close by aiohttp: close the connection if aiohttp has a request, and otherwise only detach aiohttp."""
         if self._aiohttp_busy:
             self.close()
         else:
@@ -648,7 +690,10 @@ class Connection(BaseConnection):
             self.read(request)
 
     def _maybe_serve_cached(self, request: HttpRequest, data: bytes | None = None) -> bool:
-        """Serve a GET request from the cache if possible. `data` is the request, if no other data was received with it."""
+        """Serve a GET request from the cache if possible, and return whether the cache has taken it.
+
+        `data` has the request's raw bytes, if nothing else was received with them. The cache can then recognize them next time.
+        """
         query = parse_query(request)
         if query is None:
             return False
@@ -696,7 +741,10 @@ class Connection(BaseConnection):
             self.read(request)
 
     def send_cached(self, cached: CachedResponse, response: bytes, unparsed: bytes = b"") -> None:
-        """Send `response`, which was encoded from `cached`, for the request in progress or the request in `unparsed`."""
+        """Send `response`, which was encoded from `cached`.
+
+        If the request was never parsed, `unparsed` has its bytes, for the log.
+        """
         log = self._shared.log
         if log.is_verbose() and log.admit():
             target = (
@@ -715,7 +763,7 @@ class Connection(BaseConnection):
             subscribers.publish(cached, response)
 
     def _release_subscribers(self) -> None:
-        """Let the blocking queries that have not received the response to this request repeat their own."""
+        """Make the blocking queries that still wait for this request's response run their own queries instead."""
         if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
             subscribers.repeat_queries()
 
@@ -744,7 +792,10 @@ class Connection(BaseConnection):
 
 
 class ThrottledConnection(Connection):
-    """Connection whose requests wait while its client is above the rate limit. Other connections do not pay for it."""
+    """Connection that delays its requests while its client is above `limits.client_request_rate`.
+
+    It is a separate class, so that connections cost nothing extra if that limit is not configured.
+    """
 
     __slots__ = ("_has_reservation", "_is_waiting", "_rate_limit")
 
@@ -752,7 +803,7 @@ class ThrottledConnection(Connection):
         super().__init__(shared)
         self._rate_limit = rate_limit
         self._has_reservation = False
-        """Whether the present or the next request has been counted."""
+        """Whether the current request, or the one that is waiting to start, has been counted against the client's rate limit."""
         self._is_waiting = False
 
     def data_received(self, data: bytes) -> None:

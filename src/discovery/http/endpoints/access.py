@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 async def anyone(_context: RequestContext) -> None:
-    """Allow the request, also with an unknown token."""
+    """Allow the request, even if its token is unknown."""
 
 
 async def server_decides(_context: RequestContext) -> None:
@@ -32,7 +32,10 @@ async def server_decides(_context: RequestContext) -> None:
 
 
 async def handler_decides(context: RequestContext) -> None:
-    """Require a valid token. The handler decides about the objects that the request or its body names, or filters a list."""
+    """Require only a valid token.
+
+    The handler itself checks the permissions for the objects in the request, or filters its result.
+    """
     await context.identify()
 
 
@@ -46,7 +49,7 @@ def on_agent(resource: str, access: Access) -> Rule:
 
 
 def on_resource(resource: str, access: Access) -> Rule:
-    """Return a rule for a resource without names."""
+    """Return a rule that requires `access` to an ACL resource that has no names, such as `operator`."""
 
     async def check(context: RequestContext) -> None:
         (await context.identify()).require(resource, access)
@@ -55,7 +58,7 @@ def on_resource(resource: str, access: Access) -> Rule:
 
 
 def on_service_id(access: Access) -> Rule:
-    """Return a rule for the service with the ID in the path. If there is none, the handler reports that."""
+    """Return a rule that requires `access` to the service whose ID is in the path. An unknown ID is left to the handler."""
 
     async def check(context: RequestContext) -> None:
         identity = await context.identify()
@@ -89,7 +92,7 @@ async def on_removed_check(context: RequestContext) -> None:
 
 
 def _refuses_unknown(context: RequestContext) -> bool:
-    """Return whether to fail if the object in the path does not exist. As in Consul, this is so only if ACLs take effect."""
+    """Return whether removing an unknown service or check is an error. As in Consul, it is one only while ACLs are enforced."""
     return bool(context.subpath) and not context.api.access.report_only
 
 
@@ -129,7 +132,7 @@ class _LocalCatalog:
         return self._local.checks().get(check_id)
 
     def list_defaults(self, _service: str, /) -> list[Mapping[str, object]]:
-        """Return no entries: the agent merges them after it has accepted a registration."""
+        """Return no default configuration entries: the agent merges those in only after accepting a registration."""
         return []
 
 
@@ -170,7 +173,10 @@ async def readable(context: RequestContext, resource: str, items: Iterable[T], n
 
 
 def filtered_header(context: RequestContext, present: Sized, readable: Sized) -> bytes:
-    """Return the header that tells that entries were removed from a list. Requests without a token do not learn that."""
+    """Return the header that says that ACLs have removed entries from a list, if they have.
+
+    Requests without a token never get it.
+    """
     return RESULTS_FILTERED if len(readable) < len(present) and context.token else b""
 
 

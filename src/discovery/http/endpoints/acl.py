@@ -36,14 +36,14 @@ def unknown_token_reply() -> Reply:
 
 
 def require_name(context: RequestContext, what: str) -> str:
-    """Return the last part of the path. Raises `InvalidRequest`, which calls it `what`, if it is missing."""
+    """Return the last part of the path. If it is missing, raise `InvalidRequest` with `what` as the name of the missing value."""
     if not context.subpath:
         raise InvalidRequest(f"Missing {what}")
     return context.subpath
 
 
 def match_id(context: RequestContext, given: str, what: str) -> str:
-    """Return the id in the path, or raise `InvalidRequest` if `given`, that in the body, contradicts it."""
+    """Return the ID in the path. Raise `InvalidRequest` if `given`, the ID in the request's body, contradicts it."""
     if given not in ("", context.subpath):
         raise InvalidRequest(f"{what} in URL and payload do not match")
     return context.subpath

@@ -130,7 +130,7 @@ async def list_uses(context: RequestContext) -> Reply:
 # --- Translation of old rules --------------------------------------------------------------------------------------
 
 
-@documented("Translates old rules to the present language.", params=COMMON, body=bytes, reply=bytes)
+@documented("Translates old rules to the current language.", params=COMMON, body=bytes, reply=bytes)
 @requires_acl
 async def translate_rules(context: RequestContext) -> Reply:
     rules = (await context.read_body()).decode("utf-8", "replace")

@@ -127,7 +127,7 @@ async def read_version(context: RequestContext) -> Reply:
 
 @documented("Reads information about the host of the agent.", params=("pretty",), reply=dict[str, Any])
 async def read_host(context: RequestContext) -> Reply:
-    """Return what the standard library provides. Consul returns more."""
+    """Return the information about the host that Python's standard library provides. Consul returns more."""
     return context.json_reply(
         {
             "Memory": _read_memory_usage(),
@@ -185,7 +185,7 @@ async def _create_read_test(context: RequestContext, resource: str) -> Callable[
 
 @documented("Streams the metrics of the agent, one JSON object every ten seconds.", reply="application/json")
 async def stream_metrics(context: RequestContext) -> StreamResponse:
-    """Send each complete window until the client disconnects, or its token loses the permission."""
+    """Send the metrics of each completed interval, until the client disconnects or its token loses the permission."""
     response = await context.start_stream("application/json", {})
     while True:
         await context.api.metrics.wait_for_window()
@@ -258,13 +258,16 @@ async def set_node_maintenance(context: RequestContext) -> Reply:
 
 
 async def _reply_when_synced(context: RequestContext) -> Reply:
-    """Confirm a change when it is in the catalog, as Consul does: clients query the catalog right after the response."""
+    """Wait briefly until a local change is in the catalog, and then reply.
+
+    Clients of Consul query the catalog right afterwards.
+    """
     await context.wait_for_servers(context.api.agent.wait_for_sync())
     return DONE
 
 
 def _name_token(context: RequestContext) -> str:
-    """Return the `switched_by` of a change of maintenance mode."""
+    """Return the request's token, or `WITHOUT_TOKEN`, as the author (`switched_by`) of a change of maintenance mode."""
     return context.token or WITHOUT_TOKEN
 
 
@@ -429,7 +432,7 @@ async def _update_ttl_check(context: RequestContext, status: str, output: str) -
 
 
 class AgentToken(Record, frozen=True, kw_only=True):
-    """Secret of a token. An empty one clears the slot."""
+    """Secret of a token for the agent to use. An empty secret removes the agent's token of that kind."""
 
     token: str = always(str)
 

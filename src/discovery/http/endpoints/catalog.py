@@ -74,7 +74,10 @@ async def register(context: RequestContext) -> Reply:
 
 
 def warn_of_owning_agent(context: RequestContext, request: RegisterRequest) -> None:
-    """Warn if the agent of the node will undo a registration. It keeps only the tags of a service with `EnableTagOverride`."""
+    """Add a warning if the node has an agent, whose sync will undo this registration.
+
+    The agent would keep only the tags of a service with `EnableTagOverride`.
+    """
     agent, service = context.api.agent, request.service
     has_records = not service.enable_tag_override if service else request.check or request.checks
     if request.datacenter not in ("", agent.datacenter) or not agent.has_living_agent(request.node):
@@ -201,7 +204,10 @@ async def read_gateway_services(context: RequestContext) -> IndexedGatewayServic
 async def read_merged(
     context: RequestContext, read: Callable[[Any], Awaitable[T]], request: ServiceSpecificRequest | NodeSpecificRequest
 ) -> T:
-    """Call `read`, and apply `?merge-central-config`. Servers of 0.3.0 refuse it. It is then ignored, as by their agents."""
+    """Call `read`, with `?merge-central-config` if the request has it.
+
+    Servers of release 0.3.0 refuse that option. It is then ignored, as agents of that release ignore it.
+    """
     if MERGE in context.params:
         try:
             return await read(msgspec.structs.replace(request, merge_central_config=True))
@@ -212,7 +218,10 @@ async def read_merged(
 
 
 async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:
-    """Return the request for a node. Programs that start with the agent must not find its own node missing or empty."""
+    """Return the RPC request for the node in the path. For the agent's own node, first wait briefly for the agent's first sync.
+
+    Otherwise a program that starts together with the agent could find the node missing or without services.
+    """
     request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
     agent = context.api.agent
     if request.datacenter == agent.datacenter and fold(request.node) in (fold(agent.node_name), fold(agent.node_id)):

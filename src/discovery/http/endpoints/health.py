@@ -178,7 +178,10 @@ async def read_services(
 
 
 async def _remove_failing(by_name: dict[str, list[CheckServiceNode]]) -> list[str]:
-    """Remove the instances that `?passing` excludes, and services without others. Return the names of the services in panic."""
+    """Remove the instances that `?passing` excludes, and the services that have no instance left.
+
+    Return the names of the services in panic: so few of their instances are healthy that unhealthy ones are returned too.
+    """
     services_in_panic = []
     pauses = Pauses()
     for name in list(by_name):

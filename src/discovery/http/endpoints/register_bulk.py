@@ -27,7 +27,7 @@ MAX_BODY: Final = 16 * 1024 * 1024
 """Maximum size of the body in bytes."""
 _MAX_VALUES: Final = 262_144
 _MAX_CHECKS: Final = 2 * MAX_ELEMENTS
-"""Limit for the elements of all lists `Checks` together."""
+"""Maximum total number of checks in the `Checks` lists of one request."""
 _registration: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
 

@@ -63,13 +63,16 @@ class _Download:
         await self.response.write(chunk)
 
     def abort(self) -> None:
-        """Close the connection without the message with which TLS confirms a normal end."""
+        """Close the connection without TLS's `close_notify` message, so that the client sees that the download is incomplete."""
         request = self._context.request.aiohttp
         if request is not None and request.transport is not None:
             request.transport.abort()
 
     def reset_on_close(self, enabled: bool) -> None:
-        """Make a broken transfer visible with HTTP/1.0, where a normal close is the end of the body. Proxies use that version."""
+        """Set whether closing the connection resets it, so that an HTTP/1.0 client notices an incomplete download.
+
+        In HTTP/1.0, which proxies use, a normal close marks the end of the body.
+        """
         request = self._context.request
         if request.head.is_http_1_0 and request.aiohttp is not None and (connection := request.aiohttp.get_extra_info("socket")):
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enabled, 0))
@@ -86,7 +89,10 @@ async def restore(context: RequestContext) -> Reply:
 
 
 async def _compress_foreign(schema: Schema, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Pass on an archive, and wrap a file of another program in gzip. Agents that forward either need that to find its end."""
+    """Yield an uploaded snapshot archive unchanged, but wrap another program's snapshot file in gzip.
+
+    Agents that forward the upload rely on the gzip format to find its end.
+    """
     chunk = b""
     while len(chunk) < START_BYTES and (more := await anext(chunks, b"")):
         chunk += more

@@ -129,7 +129,10 @@ async def apply(context: RequestContext) -> Reply:
 
 
 def _count(operations: list[Operation]) -> int:
-    """Count a `check-index` and the following write of its key as one operation, like the `cas` that they amount to."""
+    """Return the number of operations.
+
+    A `check-index` followed by a write of the same key counts as one, like the equivalent `cas`.
+    """
     pairs = ((first.kv, second.kv) for first, second in pairwise(operations) if first.kv and second.kv)
     return len(operations) - sum(
         check.verb == "check-index" and write.verb in ("delete", "lock") and check.key == write.key for check, write in pairs
@@ -173,7 +176,7 @@ def _nullify_lists(result: TxnResult) -> TxnResult:
 
 
 def _decode(body: bytes) -> tuple[list[Operation], list[str]]:
-    """Return the operations, and warnings about the fields that they lack."""
+    """Decode the operations of a transaction. Also return warnings about fields in the body that have no effect."""
     try:
         value = parse_json(body)
         if value is None:
@@ -214,7 +217,7 @@ def _convert_kv(operation: KVOperation, max_value_size: int) -> TxnOp:
 
 
 def _is_write(operation: TxnOp) -> bool:
-    """Return whether an operation changes data. Servers reject unknown verbs, so their result does not matter."""
+    """Return whether an operation changes data. The result for an unknown verb does not matter, because servers reject it."""
     if operation.kv is not None:
         return operation.kv.verb in _KV_WRITES
     other = operation.node or operation.service or operation.check

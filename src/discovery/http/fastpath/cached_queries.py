@@ -34,18 +34,22 @@ from .response_cache import CachedResponse, ResponseCache, Subscribers
 
 _MAX_INDEX_DIGITS: Final = 19
 _CACHED_QUERY_LENGTH: Final = 256
-"""Length up to which a parsed query string is cached. Many clients wait for the same index."""
+"""Maximum length of a query string whose parsed form is cached.
+
+Many clients send the same one, as they wait for the same index.
+"""
 _MAX_REPEATED: Final = 4096
 _REPEATED_LENGTH: Final = 1024
-"""Length in bytes of the requests that `FastPath.repeated` stores."""
+"""Maximum length in bytes of a request that `FastPath.repeated` stores."""
 _TOKEN: Final = "token="
 _ESCAPES: Final = re.compile("[%+]")
 
 
 class RequestPermissions:
-    """Finds the permissions of a request, as of now: a changed, expired or deleted token no longer finds its former responses.
+    """Lookup of the current permissions of a request's token, which are part of the response cache's key.
 
-    They are a part of the cache key, so requests share a response only if their tokens have the same permissions.
+    So requests share a response only if their tokens have the same permissions, and a token that was changed, has expired or was
+    deleted no longer finds its earlier responses.
     """
 
     def __init__(self, identities: Identities, tokens: TokenSlots) -> None:
@@ -53,7 +57,10 @@ class RequestPermissions:
         self._tokens = tokens
 
     def find_key(self, token: str) -> str | None:
-        """Return `Identity.sharing_key`, or None if a handler has to decide. `token` is that of the request, or empty."""
+        """Return a key for the permissions of `token` (`Identity.sharing_key`). An empty `token` means the agent's default token.
+
+        Return None if the permissions are not known here, so that the request must take the normal path.
+        """
         try:
             return self._identities.find(token or self._tokens.default).sharing_key
         except DiscoveryError:
@@ -78,7 +85,10 @@ class FastPath(msgspec.Struct):
     wait_seconds: Callable[[int], float]
     permissions: RequestPermissions | None = None
     repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
-    """Latest requests by their bytes, while ACLs are enabled: the permissions of a token can change at any time."""
+    """Token and cache key of recent requests, by their raw bytes. Used only with ACLs.
+
+    With ACLs, the bytes cannot lead directly to a response, because the token's permissions must be checked each time.
+    """
     clock: runtime.Clock = msgspec.field(default_factory=lambda: runtime.current().clock)
     hits: int = 0
     """Number of requests served from the cache."""
@@ -86,7 +96,7 @@ class FastPath(msgspec.Struct):
     """Number of blocking queries that wait for a cached response to change."""
 
     def find_key(self, query: "CachedQuery") -> str | None:
-        """Return the key of the response for the present permissions of the token, or None if it must not be cached."""
+        """Return the cache key for `query` and the current permissions of its token, or None if the cache must not be used."""
         if self.permissions is None:
             return query.cache_key
         permissions = self.permissions.find_key(query.token)
@@ -107,7 +117,7 @@ class FastPath(msgspec.Struct):
         return self.cache.get(repeated.key)
 
     def remember(self, data: bytes, query: "CachedQuery", cached: CachedResponse) -> None:
-        """Find the response faster if the same bytes are received again."""
+        """Link the raw request bytes `data` to the response `cached`, so that the same request need not be parsed next time."""
         if self.permissions is None:
             if self.cache.admits(data):
                 self.cache.add(data, cached)
@@ -135,7 +145,7 @@ class FastPath(msgspec.Struct):
 
 
 class RepeatedRequest(msgspec.Struct, frozen=True, gc=False):
-    """Request that was served from the cache. `key` is that of the response for these permissions of its token."""
+    """Request that was served from the cache: its token, that token's permissions at the time, and the response's cache key."""
 
     token: str
     permissions: str
@@ -179,7 +189,7 @@ def parse_query(request: HttpRequest) -> CachedQuery | None:
 
 @functools.lru_cache(maxsize=1024)
 def _split_blocking_parameters(query: str) -> tuple[str, str, int, int] | None:
-    """Return the query string without the other results: the parameter `token`, `index`, and `wait` in nanoseconds.
+    """Split a query string into its remaining parameters, the text `token=...`, the `index`, and the `wait` in nanoseconds.
 
     Return None if a parameter is invalid, repeated or possibly escaped.
     """
@@ -237,7 +247,11 @@ class BlockingQuery:
         fast_path.blocking_queries += 1
 
     def expire(self) -> None:
-        """Let the time be over. The query is repeated in a later iteration, when a change of its permissions is complete."""
+        """End the wait as if it had timed out.
+
+        The query is answered in a later loop iteration, so that a change of permissions that is being applied is complete by
+        then.
+        """
         self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(0, self._on_timeout)
 
@@ -258,7 +272,10 @@ class BlockingQuery:
         self._client.serve(self._without_wait())
 
     def repeat_query_for(self, subscribers: Subscribers) -> None:
-        """Repeat the query without waiting: the data has changed, but after a restore the new index may be lower."""
+        """Run the query again for all `subscribers`, because its data has changed.
+
+        It runs as a non-blocking query: after a restore, the new index may be lower, and a blocking query would keep waiting.
+        """
         self.end()
         self._client.read(self._without_wait(), subscribers)
 

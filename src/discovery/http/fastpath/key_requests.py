@@ -54,12 +54,15 @@ _match_read: Final = re.compile(rb"GET %b(.*)" % _PATH, re.DOTALL).match
 _match_write: Final = re.compile(rb"(PUT|DELETE) %b(.*)" % _PATH, re.DOTALL).match
 _PARAMETER: Final = rb"(?:stale|consistent|raw|dc|token)(?:=[\w-]*)?"
 _AFTER_PATH: Final = re.compile(rb"(?:\?%b(?:&%b)*)? " % (_PARAMETER, _PARAMETER))
-"""Query string with parameters whose values seldom change, and the end of the target."""
+"""Pattern for the rest of the request target: an optional query string, only with parameters whose values seldom change."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _MAX_HEAD_BYTES: Final = 2048
 _MAX_TEMPLATES: Final = 1024
 _MAX_READ_BYTES: Final = 4096
-"""Size of a value from which it is faster to cache its response than to encode it again."""
+"""Maximum size of a value that this fast path returns.
+
+For larger values, the response cache is faster than encoding them again.
+"""
 _AT_LEADER: Final = LeaderContact(known=True, age=0)
 _OK: Final = b"HTTP/1.1 200 OK\r\n"
 
@@ -86,11 +89,10 @@ _Forward = Callable[[Sequence[KeyRequest]], Awaitable[Sequence[KeyOutcome | Awai
 
 
 class _Template(msgspec.Struct):
-    """Meaning of a request apart from key and value.
+    """Parsed form of a KV request without its key and value. All requests that differ only in those share one template.
 
-    `token` is empty for the default token. `response` follows the headers that change with time: for a read it is a format for
-    index, length and body, and for a write it is complete. `waiting` has the client, key and bytes of each read that has
-    not been answered yet.
+    `token` is empty for the default token. `response` is the part of the response after the headers that change with time. For a
+    read, it is a format string for index, length and body. `waiting` has the client, key and raw bytes of each unanswered read.
     """
 
     request: HttpRequest
@@ -132,16 +134,19 @@ class KeyRequests:
         self._loop = asyncio.get_running_loop()
         self._clock = runtime.current().clock
         self._reads: dict[bytes, _Template | None] = {}
-        """Templates by what follows the path. None: such requests take the normal path."""
+        """Templates of reads, by the request's bytes after the path. None means that such requests take the normal path."""
         self._writes: dict[bytes, _Template | None] = {}
-        """The same by the head without its path."""
+        """Templates of writes, by the request's method and the rest of its head after the path. None means the normal path."""
         self._write_groups: dict[int, GroupCommit[_Write]] = {}
         """Writes by their Raft group, so that a group without a leader delays no other."""
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
     def start_read(self, data: bytes, client: KeyClient) -> HttpRequest | None:
-        """Start `data` if it is exactly one suitable GET request, and return an equivalent request. Otherwise return None."""
+        """Start the read in `data` on the fast path, if `data` is exactly one plain GET request for a key.
+
+        Return a parsed request that stands for it (the template's), or None if it must take the normal path.
+        """
         match = _match_read(data)
         if match is None or len(data) > _MAX_HEAD_BYTES:
             return None
@@ -283,7 +288,10 @@ class KeyRequests:
     # --- Writes ------------------------------------------------------------------------------------------------------
 
     def start_write(self, data: bytes, client: KeyClient) -> HttpRequest | None:
-        """Start a PUT or DELETE request like `start_read`."""
+        """Start the write in `data` on the fast path, if `data` is exactly one plain PUT or DELETE request for a key.
+
+        Return a parsed request that stands for it (the template's), or None if it must take the normal path.
+        """
         head, end_of_head, value = data.partition(_END_OF_HEAD)
         match = _match_write(head)
         if match is None or not end_of_head or len(head) > _MAX_HEAD_BYTES:
@@ -336,7 +344,7 @@ class KeyRequests:
         return encode_date_header(int(self._clock.time()))
 
     def _log_request(self, method: str, key: str, client: KeyClient, response: bytes | None, seconds: float) -> None:
-        """Log a request. Without a response, it continues on the normal path."""
+        """Log a request if it was slow or debug logging is on. `response` is empty if the request moves on to the normal path."""
         if seconds > SLOW_SECONDS:
             self._log.slow(method, _ROUTE + key, client.remote, "read" if method == "GET" else "write", seconds, seconds)
         if response and self._log.admit():
@@ -385,7 +393,7 @@ class KeyRequests:
         return RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])
 
     def _is_suitable(self, request: HttpRequest) -> bool:
-        """Return whether no header needs a decision for each request."""
+        """Return whether the request's headers allow the fast path. For example, a browser's requests need further checks."""
         head, options = request.head, self._api.options
         if not head.keep_alive or head.is_http_1_0 or head.is_chunked or head.expects_continue:
             return False

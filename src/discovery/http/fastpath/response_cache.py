@@ -80,7 +80,10 @@ class ResponseCache:
         return False
 
     def add(self, key: CacheKey, cached: CachedResponse) -> None:
-        """Store a response, unless there is a valid one: it may have subscribers."""
+        """Store a response.
+
+        An existing valid response for `key` is not replaced, because blocking queries may be waiting on it.
+        """
         size = len(key) + len(cached.start) + len(cached.rest)
         if size <= self._entries.max_bytes // 8 and not cached.policy.watch.fired and self.get(key) is None:
             self._entries.put(key, cached, size)

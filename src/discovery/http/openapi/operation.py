@@ -22,10 +22,12 @@ INSTANCES: Final = (*CHECKS, "cached", "tag")
 class Operation(msgspec.Struct, frozen=True):
     """Documentation of one operation.
 
-    `subpath` is the OpenAPI path template of the part that follows the path of the route. `body` and `reply` are the Python types
-    of the JSON values; `bytes` stands for arbitrary data, and a string for a media type other than JSON. `variants` are further
-    operations of the same handler, by their `subpath`. The description names a type with its module if another type has the
-    same name. `former_modules` keeps these names for generated clients: it maps prefixes of modules to the published ones.
+    `subpath` is the OpenAPI path template for the part after the route's path. `body` and `reply` are the Python types of the
+    JSON values; `bytes` stands for arbitrary data, and a string for a media type other than JSON. `variants` are further
+    operations of the same handler, by their `subpath`.
+
+    If two types have the same name, the OpenAPI document qualifies them with their modules. `former_modules` maps a module's
+    current name to its published name, so that moving a module does not rename types in generated clients.
     """
 
     summary: str

@@ -48,11 +48,11 @@ T = TypeVar("T")
 QueryT = TypeVar("QueryT", bound=QueryOptions)
 
 _SHORT_BODY_BYTES: Final = 64 * 1024
-"""Size up to which a body is read for any token."""
+"""Maximum size of a request body that is read without first checking that the token has some write permission."""
 _ENTERPRISE: Final = "Namespaces are a Consul Enterprise feature"
 _CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _SAME_ROWS: Final = frozenset({"index", "wait", "token", "stale", "consistent"})
-"""Parameters that do not select rows."""
+"""Query parameters that do not affect which rows a list contains, and so are not part of its key in `WatchedLists`."""
 _TOO_LARGE: Final = "Request body too large, max size: {limit} bytes."
 _DOT_SEGMENT: Final = re.compile(r"(?:^|/)\.\.?(?:/|\Z)")
 _BODY_TIMEOUT_SECONDS: Final = 30.0
@@ -98,7 +98,10 @@ class ApiServices:
         self._shared: dict[object, Any] = {}
 
     def share(self, create: Callable[[ApiServices], ClosableT]) -> ClosableT:
-        """Return this agent's one result of `create`, which the first call creates. The parts of a feature share state so."""
+        """Return the object that `create` builds, calling `create` only the first time.
+
+        A feature's handlers use this to share state.
+        """
         if create not in self._shared:
             self._shared[create] = create(self)
         shared: ClosableT = self._shared[create]
@@ -136,7 +139,10 @@ class RequestContext:
         self.long_replies: list[object] = []
         """Replies of the servers with long lists. The HTTP server releases them after the response (`release_in_steps`)."""
         self.shared: SharedResult | None = None
-        """Identity of the result of `read`, if identical blocking queries have it too."""
+        """Handle for the result of `read`, if identical blocking queries got the same result.
+
+        They then share the work of encoding it.
+        """
         self.warnings: dict[str, None] = {}
         self.params = Params(query, lists) if query else NO_PARAMS
 
@@ -223,9 +229,9 @@ class RequestContext:
         return self.subpath
 
     def require_addressable(self, *names: str) -> None:
-        """Raise `InvalidRequest` for a name of a new object with which clients would later reach another object, or none.
+        """Raise `InvalidRequest` if a new object's name could not be used in later requests, such as `a/../b`.
 
-        HTTP libraries and browsers remove dot segments from paths, and the arguments of a command cannot contain a NUL.
+        HTTP libraries and browsers remove the segments `.` and `..` from paths, and command-line arguments cannot contain a NUL.
         """
         for name in names:
             if ("." in name and _DOT_SEGMENT.search(name)) or ("\0" in name and self.api.options.filter_unprintable_paths):
@@ -279,9 +285,10 @@ class RequestContext:
                 yield chunk
 
     async def _accept_body(self, limit: int, too_large: str) -> int:
-        """Refuse a body because of its announced size, or let the client send it.
+        """Raise an error if the announced body is too large for `limit` or the token.
 
-        Return the number of bytes that may be read without a call of `_require_writer`.
+        Otherwise send "100 Continue" if it is expected. Return the number of bytes that may be read before `_require_writer` must
+        check the token.
         """
         request = self.request
         size = request.head.content_length or len(request.body)
@@ -297,7 +304,10 @@ class RequestContext:
         return unchecked_bytes
 
     async def _require_writer(self, exceeded_bytes: int) -> None:
-        """Raise `TokenUnknown` or `PermissionDenied` unless the token may write something, or ACLs only report."""
+        """Raise `TokenUnknown` or `PermissionDenied` unless the token has some write permission, which a large body requires.
+
+        The permission is not required while ACLs only report violations instead of enforcing them.
+        """
         authorizer = (await self.identify()).authorizer
         if authorizer.actual is authorizer and not authorizer.allows_any(Access.WRITE):
             raise PermissionDenied(
@@ -369,7 +379,7 @@ class RequestContext:
         return watched
 
     def apply_peer_filter(self, reply: T) -> T:
-        """Return `reply` without its data if the request is for services imported from a cluster peer: there are none."""
+        """Return `reply`, but without its data if the request has `?peer=`, because cluster peering is not supported."""
         if not self.params.get("peer") or not self.path.startswith(_CATALOG_PATHS):
             return reply
         return type(reply)(**{name: getattr(reply, name) for name in QueryMeta.__struct_fields__})
@@ -454,7 +464,11 @@ class RequestContext:
         )
 
     async def compute_once(self, step: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
-        """Return the result of `compute`, which depends only on the URL and the result of `read`. See `SharedResult`."""
+        """Return the result of `compute`.
+
+        Identical blocking queries that share the result of `read` call it only once per `step`. So `compute` must depend only on
+        the URL and on that result. See `SharedResult`.
+        """
         if self.shared is None:
             return await compute()
         params = repr([item for item in self.params.items() if item[0] not in ("index", "wait", "token")])
@@ -462,7 +476,10 @@ class RequestContext:
         return await self.shared.compute_once((step, self.path, params), compute, lambda value: key_bytes + size_of(value))
 
     def find_list_key(self, cache_policy: CachePolicy | None) -> Hashable | None:
-        """Return the key of this query in `WatchedLists`, or None if it is not watched, or the response cache serves it."""
+        """Return the key under which `WatchedLists` may store this query's encoded list, or None if it should not be stored.
+
+        Lists are stored for `?cached`, and for watched queries at a client agent, which the response cache cannot serve.
+        """
         params, api = self.params, self.api
         is_watched = "cached" in params or (not api.agent.server and (cache_policy is not None or "index" in params))
         if not is_watched or self.pretty:
@@ -475,9 +492,10 @@ class RequestContext:
         return self.path, permissions, *selection
 
     def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None, text: str = "") -> Reply:
-        """Return the 404 of an endpoint at which Consul sets the query headers after the status.
+        """Return a 404 that has the query headers (such as `X-Consul-Index`) only if the client accepts gzip, as in Consul.
 
-        Only clients that accept gzip receive them: for these, Consul buffers the response until it is complete.
+        At these endpoints, Consul sets the headers after the status. They get through only if it buffers the response to compress
+        it.
         """
         if self.request.head.accepts_gzip:
             return raw_query_reply(text.encode(), ERROR_TEXT if text else NO_TYPE, meta, status=404, cache_policy=cache_policy)

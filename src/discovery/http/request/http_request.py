@@ -49,7 +49,7 @@ class HttpRequest(msgspec.Struct):
     streams_body: bool = False
     """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
     endpoint: str = "HTTP"
-    """Method and route to which the time of the request is charged."""
+    """Method and route, such as `GET /v1/kv/`, under which the scheduler records this request's processor time."""
 
     @property
     def content(self) -> "StreamReader":

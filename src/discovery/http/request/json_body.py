@@ -40,8 +40,10 @@ Converter = Callable[[Any, str], Any]
 
 _GO_NAMES: Final = {bool: "bool", int: "number", float: "number", str: "string", list: "array", dict: "object"}
 MAX_VALUES: Final = 131_072
-"""Limit for the commas in a body, and for its lists and objects, so that decoding does not delay other requests. It allows a node
-with thousands of checks."""
+"""Maximum number of commas in a body, and also of its lists and objects, so that decoding does not delay other requests.
+
+The limit is high enough for a node with thousands of checks.
+"""
 _BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
 _NO_BRACKETS: Final = bytes(set(range(256)).difference(b"[]{}"))
 _STEPS: Final = {ord("["): 1, ord("]"): -1}
@@ -71,11 +73,12 @@ class UnknownField(DecodeError):
 
 
 class FieldRules(msgspec.Struct, frozen=True):
-    """Rules for the fields of one record type, at one endpoint.
+    """Rules for decoding the fields of one record type, at one endpoint.
 
-    `snake_case` are the fields whose snake_case name is accepted too, as in configuration files. `hidden` are fields that the
-    endpoint treats as unknown. `ignored` are names in lower case of fields that are accepted without effect.
-    `fallbacks` has further names in lower case, and the field that gets the value of each if it has none of its own.
+    - `snake_case`: fields whose snake_case name is accepted too, as in configuration files.
+    - `hidden`: fields that the endpoint treats as unknown.
+    - `ignored`: lowercase names of fields that are accepted without effect.
+    - `fallbacks`: maps an alternative lowercase name to a field. Its value is used if the field itself is not set.
     """
 
     snake_case: Collection[str] = ()
@@ -121,7 +124,7 @@ CATALOG_RULES: Final[Mapping[type, FieldRules]] = {
     NodeService: FieldRules(ignored=("contenthash", "datacenter")),
     **PROXY_RULES,
 }
-"""Rules for writes to the catalog. The ignored fields concern only agents, from whose responses clients copy them."""
+"""Decoding rules for writes to the catalog. Some fields are ignored because clients copy them from an agent's responses."""
 _DROPPED_FIELDS: Final = {
     **dict.fromkeys(("interval", "timeout"), "set it in the Definition of the check"),
     **dict.fromkeys(("switchedby", "receivedby"), "only agents set it"),
@@ -138,7 +141,10 @@ class Decoder(Generic[T]):
 
     @cached_property
     def _convert(self) -> Converter:
-        """Converter, built at the first use to shorten the start. Threads do not share a builder, whose state is incomplete."""
+        """Converter for the record type. It is built at the first use, so that the agent starts faster.
+
+        Each call uses a new builder, because another thread could otherwise see a converter that is only half built.
+        """
         return _ConverterBuilder(self._rules).build(self._record_type)
 
     def decode(self, body: bytes) -> T:
@@ -197,7 +203,7 @@ class _ConverterBuilder:
 
 @cache
 def find_field_types(kind: Any, snake_case: tuple[str, ...]) -> Mapping[str, Any]:
-    """Return the types of a record's fields by their accepted names in lower case. msgspec evaluates them anew in each call."""
+    """Return the types of a record's fields, by their accepted names in lower case. Cached, because msgspec recomputes them."""
     fields = msgspec.structs.fields(kind)
     types = {field.encode_name.lower(): field.type for field in fields}
     return types | {field.name: field.type for field in fields if field.name in snake_case}
@@ -468,7 +474,7 @@ async def run_decoder(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def parse_json(body: bytes, max_values: int = MAX_VALUES) -> Any:
-    """Parse the first JSON value in `body`. Raises `DecodeError`, also if it has too many values or levels."""
+    """Parse the first JSON value in `body`. Raise `DecodeError` if it is invalid, or has too many values or nested levels."""
     text = body.decode("utf-8", "replace").lstrip(_WHITESPACE)
     if not text:
         raise DecodeError("EOF")

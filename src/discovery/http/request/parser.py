@@ -29,13 +29,13 @@ _START_BYTES: Final = 16
 """Number of bytes that suffice to recognize another protocol."""
 _MAX_HEADERS: Final = 128
 _CACHED_HEADERS_BYTES: Final = 4096
-"""Size up to which parsed headers are cached."""
+"""Maximum size of a request's header lines for which the parsed result is cached."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
 _HOST: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*")
 """Characters of a host and its port (RFC 9112, section 3.2). As in Go, their order is not checked."""
 _MAX_ENDS: Final = 2048
-"""Number of possible ends of a body in chunks that are tried at once."""
+"""Maximum number of places (empty lines) that one call of `ChunkedBody.decode` tests for the end of a chunked body."""
 _SINGLE_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "host", "origin"})
 """Headers that must not be repeated: they decide where a request ends, or which web page may send it.
 
@@ -47,7 +47,10 @@ _NEUTRAL_HEADERS: Final = frozenset(
         "x-consul-token", "authorization",
     }
 )  # fmt: skip
-"""Headers that do not affect cached responses, except `Accept-Encoding`. The permissions of a token are part of the cache key."""
+"""Request headers that need not be copied into a response's cache key.
+
+Of these, `Accept-Encoding` adds only "gzip" to the key, and a token adds only its permissions.
+"""
 
 
 class MalformedRequest(Exception):

@@ -10,7 +10,10 @@ from discovery.model.go_text import go_quote, parse_bool
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
-"""Older releases of Consul take this for another parameter, such as `cas`, which must not be ignored."""
+"""Pattern for a semicolon that separates parameters, as in `?a=1;cas=2`. Such a query string is refused.
+
+Older releases of Consul accept this separator. Reading it as part of a value would silently drop a condition such as `cas`.
+"""
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
@@ -32,9 +35,9 @@ class Params(dict[str, list[str]]):
     __slots__ = ()
 
     def __init__(self, query: str = "", lists: tuple[str, ...] | None = ()) -> None:
-        """Parse a query string. Raises `InvalidRequest` for an invalid escape or flag, and for contradictory values.
+        """Parse a query string. Raise `InvalidRequest` for an invalid escape or flag, and for contradictory values.
 
-        `lists` are further parameters that may have several values. None: all except `token`.
+        `lists` names further parameters that may have several values. If it is None, every parameter except `token` may.
         """
         super().__init__()
         if not query:
@@ -73,7 +76,7 @@ NO_PARAMS: Final = Params()
 
 
 def _parse_flag(name: str, text: str) -> bool:
-    """Return whether a flag is on. Without a value it is."""
+    """Return whether a flag is on. A flag without a value, as in `?stale`, is on."""
     try:
         return not text or parse_bool(text)
     except ValueError:

@@ -39,7 +39,10 @@ UNUSED_SECONDS: Final = 3600.0
 """Time without requests after which a reply is no longer refreshed."""
 REFRESH_WAIT_NS: Final = 600 * 10**9
 REMOTE_WAIT_NS: Final = 30 * 10**9
-"""Duration of a refresh from another datacenter, which does not report every change of permissions."""
+"""Wait time of a blocking query that refreshes a reply from another datacenter.
+
+It is short, because that datacenter does not end the query for every change of permissions.
+"""
 _PACING: Final = Pacing(max_retry_seconds=5.0, keeps_index=True)
 _CATCH_UP_SECONDS: Final = 2.0
 
@@ -56,7 +59,7 @@ class CachedReply(msgspec.Struct, frozen=True):
 
 
 class _Entry:
-    """Cached reply. `token` is the one that it was read with. `is_dropped`: whether requests that wait have to start again."""
+    """Cached reply, and the token with which it was read. `is_dropped` tells waiting requests that the entry was removed."""
 
     def __init__(self, reply: Any, token: str, now: float) -> None:
         self.reply = reply
@@ -109,10 +112,12 @@ class ReadCache:
             request, former = reduce_wait(request, self._clock() - started), reply
 
     async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions, former: Any) -> Any:
-        """Return a `CachedReply`. If the entry is dropped or permissions change, return the reply for which the query has waited.
+        """Make one attempt to answer `request` from the cache. Return a `CachedReply` if that succeeds.
 
-        The query then starts again with that as `former`, and must notice any difference: a rebuilt cluster can have other data
-        without a higher index, and so can a server of Consul after a change of permissions.
+        If the entry is dropped or the token's permissions change during the wait, return the bare reply that was cached when the
+        wait began. The caller then tries again with that reply as `former`, and any difference from it ends the wait. Comparing
+        indexes is not enough: a rebuilt cluster can have different data at the same index, and so can a Consul server after a
+        change of permissions.
         """
         query = msgspec.structs.replace(_without_caching_options(request), allow_stale=True, max_stale_duration=0)
         key = await self._find_key(method, query)
@@ -189,7 +194,11 @@ class ReadCache:
         self._entries.clear()
 
     async def _find_key(self, method: Method[Any, Any], request: QueryOptions) -> bytes:
-        """Return the key of the reply, with the token only if its permissions are not enough. Raises `TokenUnknown`."""
+        """Return the cache key for a request. Raise `TokenUnknown`.
+
+        With ACLs, the key has the token's permissions. It has the token itself only if these do not determine the reply, as for
+        another datacenter.
+        """
         if not self._identities.enabled:
             return _cache_key(method, request)
         permissions = (await self._identities.resolve(request.token)).sharing_key
@@ -258,7 +267,7 @@ class ReadCache:
 
 
 def _without_caching_options(request: Any) -> Any:
-    """Return `request` without its options for blocking and caching. They are the same for all requests with the same reply."""
+    """Return `request` without its options for blocking and caching, so that they do not become part of the cache key."""
     return msgspec.structs.replace(
         request, min_query_index=0, max_query_time=0, use_cache=False, max_age=0, must_revalidate=False, stale_if_error=0
     )
@@ -274,9 +283,10 @@ def _cache_key(method: Method[Any, Any], request: Any) -> bytes:
 
 
 async def _wait_for_index(entry: _Entry, request: QueryOptions, catch_up_seconds: float | None) -> bool:
-    """Wait until the reply has a newer index than the request, or a lower one than before: a restore can decrease it.
+    """Wait until the cached reply's index exceeds the request's index, decreases (after a restore), or the wait time is over.
 
-    Return True before the end of the wait if the reply does not even reach the index of the request in `catch_up_seconds`.
+    Return True, and stop waiting early, if the cache is behind the client: its index has not even reached the request's index
+    after `catch_up_seconds`. Otherwise return False.
     """
     previous_index = entry.reply.index
     wait_seconds = request.max_query_time / 1e9 if request.max_query_time > 0 else DEFAULT_WAIT_SECONDS

@@ -18,11 +18,11 @@ from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, re
 from .reply import LazyParts, to_json
 
 _MAX_ROWS: Final = 32
-"""Number of rows that are encoded at once. A row may be a key with a value of 512 KiB."""
+"""Maximum number of rows that are encoded without a pause. It is low, because a row may be a key with a value of 512 KiB."""
 _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts."""
 _MAX_HELD_BYTES: Final = 32 << 20
-"""Size from which a list is encoded twice: to count its bytes, and while it is sent."""
+"""Maximum size of an encoded list that is held in memory. A longer list is encoded twice: to count its bytes, and to send it."""
 _INDENT: Final = 4
 _PLACEHOLDER: Final = "\x00placeholder for a long value\x00"
 """Text that replaces a long value while the rest of its record is encoded."""
@@ -30,7 +30,7 @@ _ENCODED_PLACEHOLDER: Final = to_json(_PLACEHOLDER)
 
 
 async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | LazyParts:
-    """Return `to_json(value)` in one or more parts. Wait if it is large, and the limit for responses is reached."""
+    """Return `to_json(value)` in one or more parts. For a large value, wait while the memory limit for responses is reached."""
     share = response_share.get()
     while True:
         try:
@@ -64,7 +64,7 @@ async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes
 
 
 def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
-    """Yield the parts, and in between empty ones, at which the caller can pause."""
+    """Yield the JSON of `value` in parts. Between them, yield empty bytes to give the caller a chance to pause."""
     pending: list[bytes] = []
     size = 0
     for piece in _encode(value, 0 if pretty else None):

@@ -32,11 +32,14 @@ _GZIP_LEVEL: Final = 1
 _GZIP_WBITS: Final = 31
 _GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
 _MAX_STORED_BYTES: Final = 1024
-"""Size up to which a response fits into one packet anyway. Starting a compressor takes longer than the rest of such a request."""
+"""Maximum size of a body that is wrapped in the gzip format without being compressed.
+
+It fits into one packet anyway, and starting a compressor would take longer than the rest of the request.
+"""
 _LESS, _GREATER, _AMPERSAND = b"<>&"
 """Characters that Go escapes. A search for a number is several times faster than that for a byte string."""
 _LONG_BODY_BYTES: Final = 4 << 20
-"""Size from which a body is neither copied nor cached."""
+"""Minimum size of a body that stays in separate parts. Such a body is not joined into one bytes object, and is not cached."""
 _MIN_THREAD_BYTES: Final = 256 * 1024
 """Size in bytes from which a body is compressed in a thread."""
 _MAX_WARNINGS: Final = 16

@@ -67,7 +67,7 @@ class ProxyView(Record, frozen=True, kw_only=True):
 
 
 class ServiceView(Record, frozen=True):
-    """Created with positional arguments, because keywords take several times as long for so many fields."""
+    """Service as the HTTP API shows it. Create it with positional arguments: with so many fields, keywords are much slower."""
 
     kind: str = ""
     id: str = always(str)
@@ -125,7 +125,7 @@ class QueryServiceView(QueryService, frozen=True):
 
 
 ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {NodeService: ("PeerName",), QueryService: ("SamenessGroup", "Peer")}
-"""Text fields that only the view of a record has, for the description of the API."""
+"""Names of string fields that the HTTP API adds to a stored record. The OpenAPI document needs them."""
 
 
 def _build_proxy_view(proxy: Proxy) -> ProxyView:
@@ -219,7 +219,7 @@ def _present_query_service(service: QueryService) -> QueryServiceView:
 
 
 def _present_list(items: list[Any]) -> list[Any]:
-    """Convert a list. One that has records with a view begins with one."""
+    """Convert the items of a list to their API form. Only the type of the first item decides whether that is needed."""
     kind: type = type(items[0]) if items else object
     return list(map(present, items)) if _find_converter(kind) else items
 
@@ -241,7 +241,7 @@ _CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
 
 
 def present(value: Any) -> Any:
-    """Return `value` with views in place of the records that have one, at any depth."""
+    """Return `value` with each record replaced by its view (its form in the HTTP API), if it has one, at any depth."""
     kind: type = type(value)
     convert = _find_converter(kind)
     return value if convert is None else convert(value)

@@ -1,11 +1,13 @@
-"""JSON of long lists that clients watch, for the requests that the response cache cannot serve.
+"""Cache of the JSON of long lists that clients watch, for the requests that the response cache cannot serve.
 
-A client agent serves no cached responses, not even those of a view: they need the leader's lease, or the time since the last
-contact to the leader, and it has neither. So each request passes its handler, which is cheap. The encoding is not.
+A client agent cannot use the response cache, which needs either the leader's lease or the time since the last contact with the
+leader. So each request runs its handler. That is cheap, but encoding a long list is not.
 
-The latest body of each query is stored with its rows. It is sent again for the same index and equal rows, and after a change
-only the rows that are new objects are encoded. The keys only help to find a body: the rows decide whether it is used.
-The rows that a filter has selected are stored in the same way.
+This module stores the latest body of each query together with its rows. If the next result has the same index and equal rows, the
+body is sent again. After a change, only the rows that are new objects are encoded. The cache key only finds a candidate: the
+comparison of the rows decides whether its body is used.
+
+The result of applying a `?filter` to the rows is cached in the same way.
 """
 
 import asyncio
@@ -21,16 +23,22 @@ from .reply import GZIP_ENCODING, Reply, gzip, to_json
 
 MIN_ROWS: Final = 32
 MAX_ROWS: Final = 20_000
-"""More rows would take too long to compare or to free in one callback."""
+"""Maximum number of rows in a cached list. More would take too long to compare or to free without a pause."""
 MAX_BYTES: Final = 16 << 20
-"""Size of all bodies. With the rows and their separate encodings, they need about four times as much memory."""
+"""Maximum total size of the cached bodies.
+
+With their rows and the JSON of each row, they need about four times as much memory.
+"""
 MAX_LISTS: Final = 256
 UNUSED_SECONDS: Final = 120.0
 _MIN_THREAD_BYTES: Final = 64 * 1024
 
 
 class _EncodedList:
-    """`encoded_rows` are stored by the `id` of their row, which `rows` keeps valid."""
+    """Cached JSON of one list.
+
+    `encoded_rows` has each row's JSON by `id(row)`. `rows` keeps the rows alive, so the IDs stay valid.
+    """
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -44,7 +52,10 @@ class _EncodedList:
         self.selection = Selection([])
 
     async def update(self, rows: list[Any], index: int) -> bool:
-        """Make `body` that of `rows`. Return False if it would be too long."""
+        """Set `body` to the JSON of `rows`, reusing rows that are already encoded.
+
+        Return False if it would exceed `MAX_BYTES`.
+        """
         # Without the index, a value that has changed from 1 to true would count as equal.
         if index == self.index and rows == self.rows:
             return True
@@ -100,7 +111,11 @@ class WatchedLists:
     async def select_once(
         self, key: Hashable, rows: list[Any], index: int, select: Callable[[], Awaitable[Selection]]
     ) -> Selection:
-        """Return the result of `select`, which must depend only on `key` and the immutable `rows`. It must not be changed."""
+        """Return the result of `select`, which filters `rows`.
+
+        Reuse the previous result if `key`, `index` and `rows` are unchanged. So `select` must depend only on `key` and the
+        immutable `rows`, and the caller must not modify the result.
+        """
         if not MIN_ROWS < len(rows) <= MAX_ROWS:
             return await select()
         encoded = self._use(key)

@@ -61,9 +61,10 @@ class LocalAlias:
         publish: Publish,
         may_read: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Limit the output to `limit` characters, because it would grow forever if two aliases refer to each other.
+        """Create the alias.
 
-        While `may_read` returns False, the service counts as missing: another service has taken its ID.
+        Its output is cut to `limit` characters, because it would grow forever if two aliases refer to each other. `may_read`
+        returns False if the target's ID now belongs to a service that this alias may not read. The target then counts as missing.
         """
         self._may_read = may_read
         self._service_id = service_id
@@ -101,7 +102,10 @@ class LocalAlias:
 
 
 class RemoteAlias:
-    """Alias of a service in the catalog. `own_id` is the ID of the alias if it belongs to the same node."""
+    """Alias check that reads the health of its target from the catalog.
+
+    If the target is on the alias's own node, `own_id` is the alias's check ID, so that the alias can ignore its own status.
+    """
 
     def __init__(
         self,

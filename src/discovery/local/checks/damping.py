@@ -29,7 +29,7 @@ class Thresholds(msgspec.Struct):
 
     @classmethod
     def of(cls, spec: CheckSpec, status: str = "") -> "Thresholds":
-        """Return the thresholds of a check that has `status`, or an empty text if nothing is known about it."""
+        """Return the thresholds for a check whose current status is `status`. An empty `status` means that it is unknown."""
         critical = spec.failures_before_critical
         thresholds = cls(spec.success_before_passing, spec.failures_before_warning or critical, critical)
         # A counter that starts at its threshold lets the first result of its kind pass.

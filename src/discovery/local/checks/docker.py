@@ -24,7 +24,10 @@ class DockerProbe:
     """Probe that runs `args` in a container. `timeout` is in seconds. The result has the last `limit` bytes of the output."""
 
     def __init__(self, container: str, args: Sequence[str], timeout: float, limit: int, engine: str = "") -> None:
-        """Use the engine at the URL `engine` (`unix://path`). Empty: use `DOCKER_HOST`, or the default socket."""
+        """Use the Docker engine at the URL `engine` (`unix://path`).
+
+        If that is empty, use `DOCKER_HOST` or the default socket.
+        """
         self._container = container
         self._args = args
         self._timeout = timeout

@@ -36,7 +36,7 @@ _LIBRARY_MODULES: Final = {
     "grpc": f"{__package__}.grpc",
     "h2ping": f"{__package__}.http2",
 }
-"""Modules that import further libraries, which would delay the start, by check type."""
+"""Modules of the check types that need further libraries. They are imported on first use, so that the agent starts faster."""
 _TIMEOUT: Final = Duration.from_seconds(10)
 _SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
 
@@ -57,11 +57,17 @@ class CheckEnvironment(msgspec.Struct):
     may_read_locally: Callable[[], bool] = lambda: True
     """Returns whether an alias may read its service on this agent. Otherwise it reads the catalog with its own token."""
     reroute: Callable[[CheckSpec], CheckSpec] = lambda spec: spec
-    """Returns a definition with its current target, which is a proxy while that exposes the check."""
+    """Returns a check's definition with its current target.
+
+    While a proxy exposes the check, the target is that proxy's listener.
+    """
 
 
 class _ReroutedProbe:
-    """Probe that follows `reroute`. A new route changes neither the status of its check nor the schedule."""
+    """Probe that looks up its target before each run, because a proxy may start or stop exposing the check (`Expose.Checks`).
+
+    A new target changes neither the check's status nor its schedule.
+    """
 
     def __init__(self, spec: CheckSpec, environment: CheckEnvironment) -> None:
         """Raise `RequestFailed` as `create_probe` does."""
@@ -84,7 +90,7 @@ class _LateProbe:
     def __init__(
         self, module: str, create: Callable[[Any, ssl.SSLContext | None], Probe], get_context: Callable[[], ssl.SSLContext | None]
     ) -> None:
-        """Raise `RequestFailed` if there is no usable context."""
+        """Raise `RequestFailed` if the check needs a TLS context and none can be created."""
         self._module = module
         self._create = create
         self._get_context = get_context

@@ -29,10 +29,10 @@ _PREFIX_BYTES: Final = 5
 _VARINT: Final = 0
 _LENGTH_PREFIXED: Final = 2
 _FIXED_BYTES: Final = {1: 8, 5: 4}
-"""Sizes of the other wire types of protobuf."""
+"""Size in bytes of protobuf's fixed-width values, by wire type."""
 _STATUS_TAG: Final = 1 << 3 | _VARINT
 _MAX_FIELDS: Final = 10_000
-"""Limit that keeps the decoding short."""
+"""Maximum number of protobuf fields in a response, so that decoding it cannot block the event loop for long."""
 
 
 class _RpcError(Exception):

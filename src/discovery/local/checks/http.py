@@ -45,7 +45,10 @@ class HttpProbe:
         return warning(text) if head.status == _TOO_MANY_REQUESTS else critical(text)
 
     async def _fetch(self, body: Tail) -> Head:
-        """Follow the redirects, and return the last head. `body` receives the body. Raises `HttpError` if there is no status."""
+        """Send the request, follow redirects, and return the status and headers of the last response.
+
+        Its body is added to `body`. Raise `HttpError` if no final status arrives.
+        """
         request = first = self._first_request = self._first_request or create_request(self._spec)
         deadline = asyncio.get_running_loop().time() + self._timeout
         for _ in range(_MAX_REQUESTS):

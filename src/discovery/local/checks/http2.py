@@ -18,7 +18,7 @@ from .open_connection import DialError, connect
 from .result import Result, critical, passing
 
 MAX_RESPONSE_BYTES: Final = 4 << 20
-"""Limit for the body of a response, same as in gRPC, and for its headers."""
+"""Maximum size of a response's body, and also of its headers. gRPC has the same limit for messages."""
 _READ_BYTES: Final = 64 * 1024
 _HTTP1_PREFIX: Final = b"HTTP/1."
 

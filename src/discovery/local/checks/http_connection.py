@@ -1,4 +1,25 @@
-"""Connection for one request of an HTTP check."""
+"""Connection for one request of an HTTP check.
+
+A check often talks to a server that misbehaves: the server may send an endless body, or respond and reset the connection at once.
+The check must still report the status that Consul would report, and must not block the agent's event loop.
+
+The *head* of a response is its status line and headers. A *step* is the parsing of at most `_STEP_BYTES` of received data.
+
+The rules: data that has arrived is always parsed, even if the connection has failed since. Once the head is complete, its status
+decides the result, and the body only provides the check's output. Other tasks run between the steps. Reading pauses while too
+much data waits, and stops at `_MAX_BODY_BYTES`.
+
+Example: a server responds before it has read the whole request, and closes its socket, which resets the connection.
+
+1. `open` connects, and `send` writes the request.
+2. `data_received` adds "HTTP/1.1 200 OK", the headers and half of the body to the buffer.
+3. `connection_lost` reports the reset. It records the reason, and keeps the buffer.
+4. `send` parses the head from the buffer and returns it. `read_body` adds the half of the body.
+5. The check passes. Only if the head had been incomplete would the reset be the check's error.
+
+asyncio's streams would not work here. After step 3, they raise the error instead of returning the buffered response, so the check
+would fail or pass depending on timing.
+"""
 
 import asyncio
 import socket
@@ -16,9 +37,9 @@ from .open_connection import DialError, dial_error, resolve
 from .result import Tail
 
 _MAX_BODY_BYTES: Final = 16 << 20
-"""Size at which reading stops, so that an endless body does not occupy the agent until the timeout."""
+"""Maximum number of body bytes that are read, so that an endless body does not occupy the agent until the timeout."""
 _STEP_BYTES: Final = 64 * 1024
-"""Amount of data that is parsed in one iteration of the event loop."""
+"""Maximum number of bytes that are parsed in one iteration of the event loop."""
 _MAX_BUFFERED_BYTES: Final = 4 * _STEP_BYTES
 _NEXT_ADDRESS_SECONDS: Final = 0.25
 """Time after which the next address of a host is tried as well (RFC 8305 section 5)."""
@@ -26,9 +47,9 @@ _OK: Final = 200
 
 
 class HttpConnection(asyncio.Protocol):
-    """Connection that must be closed, even if it could not be opened. Its methods raise `HttpError` and `ValueError`.
+    """Connection for one HTTP request.
 
-    It does not use asyncio's streams, which drop a response that they have received if the server then resets the connection.
+    Always call `close`, even if `open` failed. The methods raise `HttpError` and `ValueError`.
     """
 
     def __init__(self) -> None:
@@ -37,9 +58,12 @@ class HttpConnection(asyncio.Protocol):
         self._received = bytearray()
         self._is_paused = False
         self._paused_session: tls.SSLObject | None = None
-        """TLS session, if reading from it has ever been paused."""
+        """TLS session of this connection, set once reading has been paused.
+
+        `connection_lost` reads the remaining data from it.
+        """
         self._end = ""
-        """Why no more data will arrive. Empty while it may."""
+        """Reason why the connection has ended, such as "EOF". Empty while more data may arrive."""
         self._waiter: asyncio.Future[None] | None = None
         self._abort: asyncio.TimerHandle | None = None
 
@@ -133,7 +157,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport = None
 
     async def _read(self) -> bytes:
-        """Return the next data, or nothing at the end. Other tasks run first, even if the data has arrived already."""
+        """Return the next received bytes, or empty bytes if the connection has ended. Always let other tasks run first."""
         if self._received or self._end:
             await asyncio.sleep(0)
         else:

@@ -11,9 +11,9 @@ _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def find_proxy(url: Url) -> Url | None:
-    """Return the proxy for `url`, or None for a direct connection. Raises `HttpError` if the variable is invalid.
+    """Return the proxy for `url`, or None for a direct connection. Raise `HttpError` if the proxy's address is invalid.
 
-    `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` decide, by the rules of Go's `httpproxy`.
+    The environment variables `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` decide, by the rules of Go's `httpproxy`.
     """
     variable = f"{url.scheme.upper()}_PROXY"
     proxy = _read_variable(variable)

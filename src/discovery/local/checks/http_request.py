@@ -41,7 +41,10 @@ class Request(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def data(self) -> bytes:
-        """Bytes for the target itself, which each run of a check sends again."""
+        """Encoded request for a direct connection without a proxy.
+
+        It is cached, because each run of the check sends the same bytes.
+        """
         return self.encode(None)
 
     def encode(self, proxy: Url | None) -> bytes:
@@ -87,7 +90,7 @@ def encode_tunnel_request(url: Url, proxy: Url) -> bytes:
 
 
 def _encode_head(method: str, target: str, headers: CIMultiDict[str], proxy: Url | None) -> bytes:
-    """Return a head. `parse_url` and `require_valid_head` have refused the characters that would end a line."""
+    """Encode the request line and the headers. `parse_url` and `require_valid_head` have already refused line breaks in them."""
     if proxy is not None and proxy.authorization:
         headers["Proxy-Authorization"] = proxy.authorization
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])

@@ -12,7 +12,7 @@ from httptools import HttpParserError, HttpResponseParser
 from discovery.model.check_targets import HttpError
 
 MAX_HEAD_BYTES: Final = 10 << 20
-"""Limit for status lines and headers, same as in Consul."""
+"""Maximum total size of a response's status lines and headers. Consul has the same limit."""
 _MAX_REASON_BYTES: Final = 1024
 _STATUS_LINE: Final = re.compile(rb"HTTP/([0-9]\.[0-9]) +([0-9]{3})(?: (.*))?")
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
@@ -22,7 +22,7 @@ _CHUNKED_HEAD: Final = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnec
 """Head that makes httptools expect chunks, and no further response after them."""
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 _MAX_INFLATED_BYTES: Final = 256 * 1024
-"""Limit for one step of decompression, in which the data can grow a thousandfold."""
+"""Maximum number of bytes that one step of decompression produces. Compressed data can grow a thousandfold."""
 
 
 class Head(NamedTuple):
@@ -111,7 +111,10 @@ class HeadReader:
 
 
 class BodyReader:
-    """Decoder of the body of one response. An invalid body ends at the error: as in Consul, the status has decided."""
+    """Decoder of one response's body.
+
+    Invalid data ends the body without an error: as in Consul, only the status decides the check.
+    """
 
     def __init__(self, head: Head) -> None:
         self.is_complete = head.length == 0
@@ -120,7 +123,7 @@ class BodyReader:
         self._gzip = zlib.decompressobj(_GZIP_FORMAT) if head.is_gzip else None
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield the decoded parts of `data`. Each takes little time, and may be empty."""
+        """Decode `data`, and yield the result in parts that each take little time to produce. A part may be empty."""
         if self._missing is not None:
             data = data[: self._missing]
             self._missing -= len(data)

@@ -18,7 +18,10 @@ from discovery.model.limits import MAX_PORT
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
 
 address_rule: Final[ContextVar[Callable[[str], str | None] | None]] = ContextVar("address_rule", default=None)
-"""Restriction for the checks of the current task. It returns why they may not connect to an IP address, or None."""
+"""Function that restricts the IP addresses to which checks in the current task may connect. None means no restriction.
+
+The function receives an IP address, and returns the reason for refusing it, or None if it is allowed.
+"""
 
 
 class DialError(Exception):
@@ -59,7 +62,7 @@ def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
 
 
 async def resolve(address: str, socket_type: socket.SocketKind, network: str = "tcp") -> list[tuple[str, int]]:
-    """Resolve `host:port` to one or more IP addresses with port. Raises `DialError`, also if `address_rule` refuses one."""
+    """Resolve `host:port` to (IP address, port) pairs. Raise `DialError` if that fails or `address_rule` refuses an address."""
     host, port = split_address(address, network)
     name = host or "localhost"
     if not is_valid_host(name):

@@ -27,16 +27,19 @@ TICK_SECONDS: Final = 0.1
 
 
 class Schedule(msgspec.Struct, frozen=True):
-    """Times in seconds. `delay` is an additional delay before the first interval."""
+    """Timing of a periodic check, in seconds. `delay` is an additional wait before the first interval."""
 
     interval: float
     delay: float = 0.0
     early_pauses: tuple[float, ...] = ()
-    """Pauses before additional runs at the start. They end with the first success, and their failures are not published."""
+    """Pauses in seconds before extra runs right after the start.
+
+    The extra runs stop at the first success; failures are ignored.
+    """
 
 
 class Periodic:
-    """Runner of all checks with an interval. `filter` returns the result to publish, or None."""
+    """Runner of one check that has an interval. `filter` receives each result, and returns the result to publish, or None."""
 
     def __init__(
         self,
@@ -115,7 +118,7 @@ class Periodic:
         return bool(self._waiting)
 
     def _handle_result(self, result: Result, waiting: int) -> None:
-        """Publish `result`, and return it to the first `waiting` requests."""
+        """Publish `result` if the filter allows it. Also return it to the first `waiting` callers of `run_now`."""
         with critical_on_failure(self._publish):
             if (published := self._filter(result)) is not None:
                 self._publish(*published)

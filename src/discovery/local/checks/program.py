@@ -47,7 +47,10 @@ async def run_program(
 
 
 class _ProgramEvents(asyncio.SubprocessProtocol):
-    """Receiver of the events of one program. `output_closed`: no process can write to the output any more."""
+    """Receiver of one program's output and exit.
+
+    `output_closed` is set when the program and all its children have closed the output.
+    """
 
     def __init__(self, limit: int) -> None:
         self.output = Tail(limit)

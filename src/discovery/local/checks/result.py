@@ -73,14 +73,17 @@ class Tail:
         return self._data.decode("utf-8", "replace")
 
     def captured(self) -> str:
-        """Return the text. If the beginning is missing, start with a note about it."""
+        """Return the buffered text.
+
+        If the start of the stream was dropped, begin with a note such as "Captured 10 of 50 bytes".
+        """
         if self.total <= self._limit:
             return self.text
         return f"Captured {self._limit} of {self.total} bytes\n...\n{self.text}"
 
 
 def truncate(text: str, limit: int) -> str:
-    """Return the first `limit` bytes of `text`. If the rest is missing, end with a note about it."""
+    """Return the first `limit` bytes of `text`. If that cuts the text, append a note with its original size."""
     data = text.encode("utf-8", "replace")
     if len(data) <= limit:
         return text

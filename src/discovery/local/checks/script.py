@@ -20,9 +20,9 @@ def result_of_exit_code(code: int | None, output: str) -> Result:
 
 
 class ScriptProbe:
-    """Probe that runs a program. `timeout` is in seconds, and `timeout_text` is the same time for the output.
+    """Probe that runs a program. The result has the last `limit` bytes of the program's output.
 
-    The result has the last `limit` bytes of the output of the program.
+    `timeout` is in seconds. `timeout_text` is the same duration as text, such as "30s", for the message about a timeout.
     """
 
     def __init__(self, args: Sequence[str], timeout: float, timeout_text: str, limit: int) -> None:

@@ -10,7 +10,7 @@ from discovery.model.errors import RequestFailed
 
 _HTTP2: Final = ["h2"]
 _CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:@SECLEVEL=2"
-"""Python's own list lacks ciphers that Consul offers: those with SHA-1 as the MAC, and those with RSA key exchange."""
+"""Cipher list for checks. Python's default lacks ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange."""
 
 
 class AgentTls(msgspec.Struct, frozen=True):
@@ -25,7 +25,7 @@ class TlsContexts:
     """Contexts that all checks share, because each one contains all trusted authorities and needs much memory."""
 
     def __init__(self, agent: AgentTls | None = None) -> None:
-        """Use the certificates in `agent`. None: trust the system's authorities, and present no certificate."""
+        """Use the certificates in `agent`. If it is None, trust the system's authorities and present no client certificate."""
         self._agent = agent
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
 
@@ -45,7 +45,7 @@ class TlsContexts:
 
     @property
     def lacks_certificate(self) -> bool:
-        """Whether checks must present the agent's certificate, which is not in a file."""
+        """Whether checks must use the agent's TLS settings, but the agent has no certificate file for them to present."""
         return self._agent is not None and not self._agent.cert_file
 
     def _create(self, skip_verify: bool, http2: bool) -> ssl.SSLContext:
