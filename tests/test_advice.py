@@ -41,7 +41,7 @@ def list_texts(node: ast.AST) -> Iterator[str]:
 
 
 def find_silent_advice(source: str) -> Iterator[str]:
-    """Yield the texts of each statement that has a risky step and no warning. Docstrings are no messages."""
+    """Yield the texts of each statement that has a risky step and no warning. Docstrings are not messages."""
     for node in ast.walk(ast.parse(source)):
         is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         if isinstance(node, ast.Expr | ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Return | ast.Raise) and not is_docstring:

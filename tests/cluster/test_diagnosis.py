@@ -142,7 +142,7 @@ def read_stalled_seconds(agent: Agent) -> float:
 def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster) -> None:
     leader, followers, address = cluster.leader(), cluster.followers(), f"-http-addr={cluster.clients[0].address}:{HTTP_PORT}"
     warning = "no write is committed although followers reply"
-    assert warning not in leader.log(), "idle periods and short faults are no stall"
+    assert warning not in leader.log(), "idle periods and short faults are not a stall"
     with stalled_disks(*followers):
         write = send(leader, "PUT /v1/kv/stalled")
         until(lambda: read_stalled_seconds(leader), "the metric")

@@ -128,7 +128,7 @@ def test_values_do_not_return_from_the_feeds_of_ranges(tmp_path: Path) -> None:
         behind.start().ready()
         with run_agent(tmp_path, "new", HISTORY, f"-retry-join={server.address}") as new:
             agents = [*cluster.agents, new]
-            until(lambda: all(list_values(each, "secret/") == [b"rotated"] * 2 for each in agents), "the present values")
+            until(lambda: all(list_values(each, "secret/") == [b"rotated"] * 2 for each in agents), "the current values")
             for key in keys:
                 write(agents, key, b"later")
             for agent in agents:

@@ -76,7 +76,7 @@ def encode_body(case: Any) -> bytes | None:
 
 
 def is_expected(operation: Any, response: requests.Response) -> bool:
-    """Return whether the response is no internal error: its status is below 500, or the cluster is the cause."""
+    """Return whether the response is not an internal error: its status is below 500, or the cluster is the cause."""
     if response.status_code < 500:
         return True
     if response.status_code == 503:

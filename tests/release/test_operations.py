@@ -197,7 +197,7 @@ def test_scaling_keeps_the_quorum_and_the_other_pods(release: Release) -> None:
         with release.under_load(f"scaling from {operation}"):
             release.upgrade(servers={"replicas": replicas})
     assert pods <= {pod["metadata"]["uid"] for pod in release.namespace.pods(SERVERS).values()}
-    with pytest.raises(AssertionError, match="One server is no majority"):
+    with pytest.raises(AssertionError, match="One server is not a majority"):
         release.namespace.install({"servers": {"replicas": 1}}, RELEASE)
 
 

@@ -71,7 +71,7 @@ def test_first_scrape_has_all_series_with_their_types() -> None:
 
 
 def test_every_series_is_used() -> None:
-    """Check that no declared series stays zero for ever."""
+    """Check that no declared series stays zero forever."""
     source = Path(__file__).parents[2] / "src" / "discovery"
     code = "".join(file.read_text() for file in source.rglob("*.py") if file != source / "telemetry" / "metrics.py")
     instruments = [name for name, value in vars(Metrics()).items() if isinstance(value, Counter | Gauge | Family)]
@@ -132,7 +132,7 @@ def test_raft_alert_series_have_expected_values() -> None:
     metrics.end_window()
     metrics.end_window()
     series = series_of(metrics)
-    assert series["raft_replication_append_entries_rpc_duration_seconds"] == 0, "a deposed leader must not alarm for ever"
+    assert series["raft_replication_append_entries_rpc_duration_seconds"] == 0, "a deposed leader must not alarm forever"
     assert series['raft_commit_duration_seconds_bucket{le="+Inf"}'] == 2
 
 

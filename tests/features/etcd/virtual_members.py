@@ -13,7 +13,7 @@ from tests.cluster.agents import Agent, fresh_address, until
 
 
 class Member(Agent):
-    """Member of the cluster `urls`, which has the peer URLs by name. Each start uses the present `settings`."""
+    """Member of the cluster `urls`, which has the peer URLs by name. Each start uses the current `settings`."""
 
     def __init__(self, folder: Path, name: str, address: str, urls: dict[str, str]) -> None:
         super().__init__(folder, name, address=address)

@@ -200,7 +200,7 @@ def test_learner_stays_while_it_advances_or_may_be_receiving_a_large_snapshot() 
         model.let_repair_time_pass(3500)
         model.settle()
         assert get_state(model) == "adding s4"
-    # A restart of its process is no progress.
+    # A restart of its process is not progress.
     for is_up in (False, True):
         model.set_up("s4", is_up)
         model.report()
@@ -540,7 +540,7 @@ def disturb(model: Model) -> None:
             case _:
                 model.servers[name] = model.servers[name]._replace(is_leaving=not model.servers[name].is_leaving)
     except (InvalidRequest, NotFound):
-        # The request does not fit the present state.
+        # The request does not fit the current state.
         return
 
 

@@ -275,7 +275,7 @@ def test_transaction_must_stay_within_a_key_group(operations: list[r.TxnOp], exp
     if isinstance(expected, int):
         assert Routes(TABLE).find_group(methods.TXN_APPLY, request) == expected
         return
-    # The present boundaries do not matter.
+    # The current boundaries do not matter.
     for table in (TABLE, replace(TABLE, ranges=())):
         with pytest.raises(InvalidRequest, match=expected):
             Routes(table).find_group(methods.TXN_APPLY, request)

@@ -87,7 +87,7 @@ class RecordedCluster(StoreHarness):
 
 
 class Tables:
-    """SQL tables of one token. Those of the present catalog stay empty."""
+    """SQL tables of one token. Those of the current catalog stay empty."""
 
     def __init__(self, cluster: RecordedCluster, identity: Identity = EVERYONE) -> None:
         self._cluster, self._identity = cluster, identity

@@ -41,7 +41,7 @@ class Past(NamedTuple):
 
 @contextmanager
 def run_shop_with_past(folder: Path, *flags: str) -> Iterator[Past]:
-    """Start a server with the example data and a past. At present, no service but image-resizer has a critical check."""
+    """Start a server with the example data and a past. Currently, no service but image-resizer has a critical check."""
     with run_agent(folder, "server-1", "-server", "-bootstrap", "-ui", HISTORY, *flags) as server:
         fill_shop(server)
         register(server, *(instance("ledger-db", number, group="db") for number in (1, 2)))
@@ -49,7 +49,7 @@ def run_shop_with_past(folder: Path, *flags: str) -> Iterator[Past]:
 
 
 def write_past(agent: Agent) -> Past:
-    """Replace the history of a running agent that has the data of `fill_shop`. Its present problems keep their times."""
+    """Replace the history of a running agent that has the data of `fill_shop`. Its current problems keep their times."""
     _wait_for_recorder(agent)
     now = time.time_ns() // 1000 // MINUTE * MINUTE
     past = Past(agent, start=now - 5 * DAY, outage=now - 9 * HOUR, gap=now - 4 * HOUR, blip=now - 20 * MINUTE)
@@ -101,7 +101,7 @@ def _open_history(agent: Agent) -> Iterator[sqlite3.Connection]:
 
 
 def _begin_at(row: Row, start: int) -> list[Row]:
-    """Return the rows of an item that has existed since `start`, and has its present state at the end."""
+    """Return the rows of an item that has existed since `start`, and has its current state at the end."""
     if isinstance(row, CatalogRow):
         return [replace(row, time=start, action="found")]
     if isinstance(row, KeyRow):

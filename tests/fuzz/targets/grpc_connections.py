@@ -4,7 +4,7 @@
 
 - No input causes an exception or an internal error, and a closed connection leaves no task and no counted memory.
 - The handlers get the same requests however the data is divided into packets, and so also on the path for single requests.
-- Header blocks mean the same as for `hpack`, also if they come from the cache.
+- Header blocks mean the same as for `hpack`, even if they come from the cache.
 - The output consists of valid frames and header blocks, and a stream has no headers or data after its end.
 """
 

@@ -1,4 +1,4 @@
-"""What tokens see, also when their permissions change while a query waits."""
+"""What tokens see, including when their permissions change while a query waits."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -67,7 +67,7 @@ async def test_bulk_registration_with_error_changes_nothing(tmp_path: Path) -> N
 
 
 async def test_last_registration_of_a_service_takes_precedence(tmp_path: Path) -> None:
-    """Also if the last registration equals the state before the request."""
+    """This holds even if the last registration equals the state before the request."""
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.wait_for_reconciliation()
         await bulk(leader, [registration(1, port=80)])

@@ -21,7 +21,7 @@ _RENEWAL_SECONDS: Final = 65.0
 
 
 def write(fleet: Federation, machine: Machine, method: str, path: str, body: object = None) -> Response:
-    """Send a change of what the primary datacenter owns. It may be invalid in the present state."""
+    """Send a change of what the primary datacenter owns. It may be invalid in the current state."""
     response = fleet.request(machine, method, f"/v1/{path}", body)
     text = f"{method} {path} {json.dumps(body)} on {machine}: {response.status} {response.body[:150]!r}"
     fleet.note(text)

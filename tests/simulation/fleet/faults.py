@@ -182,7 +182,7 @@ class Faults(Part):
 
     @fault(1)
     def tear_tail(self, rng: random.Random) -> bool:
-        """Kill a server in the middle of a write, of which only the start reaches the write-ahead log. That is no damage."""
+        """Kill a server in the middle of a write, of which only the start reaches the write-ahead log. That is not damage."""
         server = self.fleet.pick_victim(rng, only_servers=True)
         stopped, path = self.fleet.stop(server), server.data_dir / "raft" / "raft.db-wal"
         data = path.read_bytes() if path.exists() else b""

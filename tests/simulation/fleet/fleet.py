@@ -1,4 +1,4 @@
-"""Servers and client agents with TLS and access control lists in virtual time, their present faults, and requests to them."""
+"""Servers and client agents with TLS and access control lists in virtual time, their current faults, and requests to them."""
 
 import asyncio
 import contextlib

@@ -180,7 +180,7 @@ class Recorders(Part):
         return page["Rows"], _parse_time(page["Start"])
 
     def check_converged(self) -> None:
-        """Check that the newest rows are the present state, also for the keys and checks of the other parts."""
+        """Check that the newest rows are the current state, also for the keys and checks of the other parts."""
         fleet, server = self.fleet, self.fleet.servers[0]
         entries = fleet.request(server, "GET", "/v1/kv/?recurse&consistent").json() or ()
         keys = {entry["Key"]: entry["Value"] for entry in entries if "/" in entry["Key"]}

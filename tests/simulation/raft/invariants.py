@@ -109,7 +109,7 @@ class Invariants:
             self._check_rebuilt(node, self._rebuilds.pop(node.name))
 
     def _check_rebuilt(self, node: Node, index: int) -> None:
-        """Check that a server that is no founder votes only when it has an entry that was committed after its start."""
+        """Check that a server that is not a founder votes only when it has an entry that was committed after its start."""
         has_entry = index < len(self.committed_terms) and node.disk.has_entry(index, self.committed_terms[index])
         require(has_entry or node.raft.term == 1, f"{node.raft!r} votes again, but does not have a committed entry {index}")
 
@@ -232,7 +232,7 @@ class Invariants:
                 pass
 
     def _check_vote(self, node: Node, term: int, candidate: str) -> None:
-        """Check that a server has one vote in a term, also if it has lost its log in between.
+        """Check that a server has one vote in a term, even if it has lost its log in between.
 
         With more than three servers, a rebuild does not reach all others. One of them may have had this server's vote in a term
         that no other has heard of. That campaign must have no effect.

@@ -31,7 +31,7 @@
 typedef Server {
     byte term;
     bool has_voted;
-    byte votes;      /* The votes for this candidate in its term, or 0 if it is no candidate. */
+    byte votes;      /* The votes for this candidate in its term, or 0 if it is not a candidate. */
     bool leads;
     byte last_term;  /* The log is a prefix of the log of this term's leader (paper, 5.3), */
     byte last_index; /* and ends at this index. */

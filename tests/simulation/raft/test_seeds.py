@@ -88,7 +88,7 @@ def test_simulated_clusters_cover_all_required_events(runs: list[Run]) -> None:
 
 
 def test_almost_every_history_is_decided(runs: list[Run]) -> None:
-    """A history too tangled to judge is no evidence."""
+    """A history too tangled to judge is not evidence."""
     assert sum(events["undecided histories"] for _, _, events in runs) <= len(runs) // 50
 
 

@@ -1,4 +1,4 @@
-{{- /* The secrets are no objects of the release. So no upgrade, rollback or uninstallation changes them, and Helm stores no copy. */}}
+{{- /* The secrets are not objects of the release. So no upgrade, rollback or uninstallation changes them, and Helm stores no copy. */}}
 {{- $release := .Release.Name }}
 {{- $server := .Values.servers.secret | default (printf "%s-server" $release) }}
 {{- $client := .Values.clients.secret | default (printf "%s-client" $release) }}

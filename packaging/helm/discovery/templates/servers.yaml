@@ -15,7 +15,7 @@
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-server" .Release.Name) }}
 {{- if gt (int (dig "spec" "replicas" 0 $installed)) 1 }}
 {{- $advice := "If the other servers have never run, for lack of nodes, uninstall the release and install it with one server." }}
-{{- $reason := "One server is no majority of the present voters. Keep at least 3, or restore a snapshot in a new installation." }}
+{{- $reason := "One server is not a majority of the current voters. Keep at least 3, or restore a snapshot in a new installation." }}
 {{- fail (printf "%s %s" $reason $advice) }}
 {{- end }}
 {{- end }}

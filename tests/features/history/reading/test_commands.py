@@ -196,7 +196,7 @@ def test_erasure_asks_and_leaves_only_the_present_value(agent: Agent) -> None:
     assert "leaked" in run(agent, "kv", "history", "config/leak").out
     result = run(agent, "history", "erase", "config/leak", stdin="yes\n")
     assert (result.code, 'of the key "config/leak" on: n1' in result.out) == (0, True)
-    rows = until(lambda: agent.http("GET", "/v1/history/kv?key=config/leak")["Rows"], "the present value")
+    rows = until(lambda: agent.http("GET", "/v1/history/kv?key=config/leak")["Rows"], "the current value")
     assert [(row["Action"], base64.b64decode(row["Value"])) for row in rows] == [("found", b"rotated")]
     for flags in ((), (f"-index={index}",)):
         assert run(agent, "kv", "rollback", "-yes", *flags, "config/leak").code == 1

@@ -112,7 +112,7 @@ class DataClient(Client):
         await self._write(methods.KVS_APPLY, r.KVSRequest(op="delete-tree", dir_ent=DirEntry(key=prefix)), deleted)
 
     async def _read_for_update(self, key: str) -> tuple[DirEntry, Values]:
-        """Return a new entry with the present modify index, and the value that this index stands for."""
+        """Return a new entry with the current modify index, and the value that this index stands for."""
         _, entries = await self.read(key)
         old = entries[0] if entries else DirEntry()
         return DirEntry(key=key, value=self._create_value(), modify_index=old.modify_index), {key: old.value}

@@ -165,7 +165,7 @@ class SimulatedCluster:
             self._rng.choice(group.late_requests).set()
         steps = self._applied_steps.setdefault(group.id, [])
         if steps and environment.draw_fault(3 * environment.plan.step_fault_rate):
-            # A former leader that has executed the same step as the present one may send its command at any later time.
+            # A former leader that has executed the same step as the current one may send its command at any later time.
             environment.counters["repeated steps"] += 1
             environment.start(self._propose(group, self._rng.choice(steps[-self._rng.choice((5, 10, 100)) :])))
         steps.append(command)

@@ -59,7 +59,7 @@ class Invariants:
         """All sessions that there have been."""
         self.ended_at: dict[str, float] = {}
         self._phases: dict[int, tuple[int, float]] = {}
-        """Index and time at which each group has entered its present phase of a move."""
+        """Index and time at which each group has entered its current phase of a move."""
         self._ownerships: dict[int, Ownership] = {}
         self._network, self._environment = network, network.environment
 
@@ -134,7 +134,7 @@ class Invariants:
     # --- After each read ---
 
     def list_positions(self, prefix: str) -> dict[str, int]:
-        """Return the position of the present version of each key under a prefix."""
+        """Return the position of the current version of each key under a prefix."""
         return {name: len(key.versions) - 1 for name, key in self.keys.items() if name.startswith(prefix)}
 
     def check_entries(self, first: dict[str, int], index: int, entries: list[DirEntry]) -> None:

@@ -68,7 +68,7 @@ class Task:
 
 
 class Scheduler:
-    """`now` is in seconds, and `step` is the number of the present event."""
+    """`now` is in seconds, and `step` is the number of the current event."""
 
     def __init__(self) -> None:
         self.now = 0.0

@@ -186,7 +186,7 @@ class _HttpTables:
             ]
 
     def checks(self) -> Rows:
-        # A check can have an earlier spelling of its node. The table omits it if the rules deny the present one.
+        # A check can have an earlier spelling of its node. The table omits it if the rules deny the current one.
         nodes = {fold(node["Node"]) for node in self._get("/v1/catalog/nodes")}
         for check in (each for each in self._get("/v1/health/state/any", "status-times") if fold(each["Node"]) in nodes):
             yield [
