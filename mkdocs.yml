@@ -110,6 +110,8 @@ nav:
           - troubleshooting.md
   - Reference:
       - configuration.md
+      - checks-reference.md
+      - install-reference.md
       - compatibility.md
       - divergences.md
       - dns-reference.md
