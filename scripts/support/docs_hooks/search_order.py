@@ -18,6 +18,14 @@ _IGNORE_STOP_WORDS = r"""
 }
 """
 """The theme searches for each word as a prefix, so the "a" of "create a token" would match "agent", "add" and "ACLs"."""
+_SEPARATE_EDGES = r"""
+lunr.TokenSet.prototype.toString = function () {
+  return this._str || JSON.stringify([this.final, Object.keys(this.edges).sort().map((label) => [label, this.edges[label].id])]);
+};
+"""
+"""lunr, the search library, merges the nodes of its word graph for which this function returns the same text. Its own version
+joins labels and IDs without a separator, so it confuses nodes whose labels are digits. The graph then has words that no page
+contains, and a search that matches such a word fails."""
 
 
 def on_page_markdown(markdown: str, page: Page, **_context: object) -> str:
@@ -28,4 +36,4 @@ def on_page_markdown(markdown: str, page: Page, **_context: object) -> str:
 
 def on_post_build(config: MkDocsConfig) -> None:
     (worker,) = Path(config.site_dir).glob("assets/javascripts/workers/search.*.js")
-    worker.write_bytes(worker.read_bytes() + _IGNORE_STOP_WORDS.encode())
+    worker.write_bytes(worker.read_bytes() + (_IGNORE_STOP_WORDS + _SEPARATE_EDGES).encode())
