@@ -86,7 +86,8 @@ SYSTEM_USES = {
     "features.mesh.leader.vault": {_POOL},
     "features.mesh.xds.server": {_POOL},
     # The same, and a thread that reads ahead. Its caller waits for each chunk.
-    "tasks": {_POOL},
+    "tasks.imports": {_POOL},
+    "tasks.steps": {_POOL},
     # The message to systemd needs the clock of the machine.
     "daemon.agent": {"time.monotonic_ns"},
     # These threads and the name of a temporary file do not change what the agent reads.

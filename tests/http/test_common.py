@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from discovery import tasks
 from discovery.http.options import HttpOptions
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import accepts_gzip, to_json
@@ -345,7 +344,7 @@ async def test_chunked_list_encoding_equals_normal_encoding() -> None:
 
 
 async def test_other_tasks_run_while_long_list_is_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 0.0)
+    monkeypatch.setattr("discovery.tasks.scheduler.MAX_WORK_SECONDS", 0.0)
     iterations = 0
 
     async def count_iterations() -> None:

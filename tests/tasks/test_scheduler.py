@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from discovery import tasks
 from discovery.tasks import MAX_WORK_SECONDS, BackgroundTasks, Pauses, Usage, charge, get_scheduler, runtime
 from discovery.telemetry import Metrics
 from tests.cluster.virtual_time import VirtualClock
@@ -178,7 +177,7 @@ async def test_metrics_name_the_client_and_the_endpoint_while_they_saturate_the_
 
 
 def test_accounts_are_bounded_and_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "_MAX_ACCOUNTS", 100)
+    monkeypatch.setattr("discovery.tasks.scheduler._MAX_ACCOUNTS", 100)
     usage = Usage()
     for number in range(1000):
         usage.add((str(number), ""), 0.001, 5.0)

@@ -28,7 +28,7 @@ Events = asyncio.Queue[str]
 @pytest.fixture
 async def events(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Events]:
     """Supervise the loop. The queue gets "counted" for each failure, and "stopped" if the agent has to stop."""
-    monkeypatch.setattr(tasks, "RESTART_SECONDS", 0)
+    monkeypatch.setattr("discovery.tasks.supervision.RESTART_SECONDS", 0)
     monkeypatch.setattr(threading, "excepthook", threading.excepthook)
     queue: Events = asyncio.Queue()
     with use_runtime(Runtime()):

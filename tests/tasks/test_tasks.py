@@ -25,7 +25,7 @@ class Reply(msgspec.Struct):
 
 @pytest.fixture(autouse=True)
 def pause_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 0.0)
+    monkeypatch.setattr("discovery.tasks.scheduler.MAX_WORK_SECONDS", 0.0)
 
 
 async def count_iterations(work: "asyncio.Future[str]") -> int:
@@ -62,7 +62,7 @@ async def test_only_long_lists_are_released() -> None:
 
 
 async def test_ready_requests_of_one_client_do_not_delay_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "_MAX_RESUMED", 1)
+    monkeypatch.setattr("discovery.tasks.scheduler._MAX_RESUMED", 1)
     finished: list[str] = []
 
     async def request() -> None:
@@ -120,7 +120,7 @@ class Groups:
 async def test_group_waits_for_further_requests_unless_there_is_one_client(
     monkeypatch: pytest.MonkeyPatch, previous: list[str], has_ended: bool, expected: list[list[str]]
 ) -> None:
-    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 60.0)
+    monkeypatch.setattr("discovery.tasks.group_commit.MAX_WORK_SECONDS", 60.0)
     groups = Groups()
     await groups.add_in_consecutive_iterations(*previous)
     if has_ended:

@@ -97,7 +97,7 @@ def test_the_index_finds_exactly_the_ranges_with_a_key() -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_no_event_is_lost_or_repeated(server: Server, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 0)
+    monkeypatch.setattr("discovery.tasks.scheduler.MAX_WORK_SECONDS", 0)
     monkeypatch.setattr(events, "_BATCH_CHANGES", 4)
     chance, recorders, starts, written = random.Random(seed), [Recorder(server) for _ in range(3)], {}, []
     for _ in range(150):

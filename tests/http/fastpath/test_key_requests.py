@@ -166,7 +166,7 @@ async def test_write_in_progress_is_answered_first(paths: Paths, stops: bool) ->
 async def test_write_queues_only_behind_a_large_group_and_not_for_long(
     paths: Paths, monkeypatch: pytest.MonkeyPatch, in_progress: int, limit: float, is_queued: bool
 ) -> None:
-    monkeypatch.setattr("discovery.tasks._MAX_QUEUE_SECONDS", limit)
+    monkeypatch.setattr("discovery.tasks.group_commit._MAX_QUEUE_SECONDS", limit)
     first, second = (asyncio.get_running_loop().create_future() for _ in range(2))
     write_keys = paths.keys.write_keys = mock.Mock(side_effect=[first, second])
     reader, *writers = [await connect(paths.short) for _ in range(in_progress + 2)]

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery import tasks
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
@@ -39,7 +38,7 @@ async def join(result: QueryResult[Chunks[Any]]) -> QueryResult[list[Any]]:
 
 @pytest.fixture
 def pause_after_each_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 0.0)
+    monkeypatch.setattr("discovery.tasks.scheduler.MAX_WORK_SECONDS", 0.0)
 
 
 @pytest.mark.usefixtures("pause_after_each_chunk")

@@ -1,0 +1,70 @@
+"""The loop that repeats a blocking query, with pauses after errors."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from discovery.model.errors import DiscoveryError
+
+from . import runtime
+
+
+class Pacing(NamedTuple):
+    """Pauses of `follow`, in seconds. Those after errors and refusals are random, between half of the value and the value."""
+
+    max_retry_seconds: float = 1.0
+    first_retry_seconds: float = 0.25
+    """Pause after the first error. It doubles with each further one in a row, up to `max_retry_seconds`."""
+    refusal_seconds: float = 30.0
+    unchanged_seconds: float = 1.0
+    """Time between the starts of two reads, while a server does not block."""
+    keeps_index: bool = False
+    """Whether the read after an error waits for the former index, so that a lagging server cannot return older data."""
+
+
+async def follow(
+    read: Callable[[int], Awaitable[int | None]],
+    pacing: Pacing,
+    on_error: Callable[[DiscoveryError, float], object] | None = None,
+    *,
+    index: int = 0,
+    is_refusal: Callable[[DiscoveryError], bool] = lambda _: False,
+    is_fatal: Callable[[DiscoveryError], bool] = lambda _: False,
+) -> None:
+    """Repeat a blocking query, from `index` on.
+
+    `read` waits for a change after the given index (0: it does not wait), and uses the reply. It returns the index of that
+    reply, or None to end the loop. A different index is followed without a pause, also a lower one, which a restore causes.
+
+    `on_error` receives each `DiscoveryError` of `read`, and the seconds until the next read. That read does not wait, because
+    another server may have different data at the same index. Errors that `is_refusal` accepts have their own pause.
+
+    Raises the errors that `is_fatal` accepts, all of them if there is no `on_error`, and the other exceptions of `read`.
+    """
+    clock, retry_seconds, was_early = asyncio.get_running_loop().time, pacing.first_retry_seconds, False
+    while True:
+        started = clock()
+        try:
+            reached = await read(index)
+        except DiscoveryError as error:
+            if on_error is None or is_fatal(error):
+                raise
+            retry_seconds = min(retry_seconds, pacing.max_retry_seconds)
+            longest = pacing.refusal_seconds if is_refusal(error) else retry_seconds
+            # All agents lose a server at the same moment, and must not return together.
+            pause = runtime.current().rng.uniform(longest / 2, longest)
+            on_error(error, round(pause, 2))
+            index, retry_seconds, was_early = index if pacing.keeps_index else 0, 2 * retry_seconds, False
+        else:
+            if reached is None:
+                return
+            # With index 0, the next query would not block.
+            reached = max(1, reached)
+            pause = started + pacing.unchanged_seconds - clock()
+            is_early = reached == index and pause > 0
+            # One early reply is normal, for example after a change of permissions, and must not delay the next change.
+            must_pause = is_early and was_early
+            index, retry_seconds, was_early = reached, pacing.first_retry_seconds, is_early
+            if not must_pause:
+                continue
+        await asyncio.sleep(pause)

@@ -1,0 +1,86 @@
+"""Long work on the event loop, divided into short steps with pauses between them."""
+
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from .scheduler import MAX_WORK_SECONDS, Pauses
+
+T = TypeVar("T")
+
+_ITEMS_PER_BATCH: Final = 64
+_LONG_LIST: Final = 1000
+
+
+async def run_in_steps(steps: Generator[object, None, T]) -> T:
+    """Run a generator with pauses between its steps, and return its result."""
+    pauses = Pauses()
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        await pauses.pause_if_due()
+
+
+def read_in_thread(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield chunks that a thread reads from a disk, for work in steps. An empty chunk: the disk is slow, so pause and go on."""
+    thread = ThreadPoolExecutor(1, "reader")
+    try:
+        reading = thread.submit(next, chunks, None)
+        while True:
+            if not wait([reading], MAX_WORK_SECONDS).done:
+                yield b""
+            elif (chunk := reading.result()) is None:
+                return
+            else:
+                reading = thread.submit(next, chunks, None)
+                yield chunk
+    finally:
+        thread.shutdown(wait=False)
+
+
+async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:
+    """Return the items of all chunks, with pauses between the chunks."""
+    pauses = Pauses()
+    items: list[T] = []
+    for chunk in chunks:
+        items += chunk
+        await pauses.pause_if_due()
+    return items
+
+
+async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    """Yield `items` in batches, with pauses between them."""
+    pauses = Pauses()
+    for start in range(0, len(items), _ITEMS_PER_BATCH):
+        yield items[start : start + _ITEMS_PER_BATCH]
+        await pauses.pause_if_due()
+
+
+async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T]:
+    """Return the items in the order of their keys, with pauses. Items with equal keys keep their order."""
+    by_key: dict[float, list[T]] = {}
+    async for batch in in_batches(items):
+        for item in batch:
+            by_key.setdefault(key(item), []).append(item)
+    return await join_in_steps(by_key[each] for each in sorted(by_key))
+
+
+async def release_in_steps(reply: object, *, keep: object = None) -> None:
+    """Empty the long lists of a Struct, except those that `keep` uses too. To free a million objects at once takes long."""
+    pauses, shared = Pauses(), set(map(id, find_long_lists(keep)))
+    for items in find_long_lists(reply):
+        while items and id(items) not in shared:
+            del items[-_ITEMS_PER_BATCH:]
+            await pauses.pause_if_due()
+
+
+def find_long_lists(reply: object) -> list[list[Any]]:
+    """Return the long lists in the fields of a Struct."""
+    values = astuple(reply) if isinstance(reply, Struct) else ()
+    return [value for value in values if type(value) is list and len(value) > _LONG_LIST]

@@ -1,0 +1,188 @@
+"""Background tasks, and the handling of their failures."""
+
+import asyncio
+import logging
+import re
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import Any, Final, ParamSpec, Self, TypeVar
+
+from . import runtime
+from .ordered_set import OrderedSet
+
+_log = logging.getLogger(__package__)
+
+T = TypeVar("T")
+P = ParamSpec("P")
+Errors = tuple[type[Exception], ...]
+
+RESTART_SECONDS: Final = 1.0
+_REPEATED_FAILURE_SECONDS: Final = 60.0
+"""Time for which the same failure is only counted, after it was logged."""
+_MAX_REASON_LENGTH: Final = 200
+
+
+class _Supervisor:
+    """What the agent does with failures. Without an agent, they are only logged."""
+
+    def __init__(self) -> None:
+        self.count: Callable[[], object] = lambda: None
+        self.stop_agent: Callable[[], object] = lambda: None
+        self.logged_at: dict[tuple[str, type], float] = {}
+
+
+_supervisor: Final = runtime.PerRuntime(_Supervisor)
+
+
+def supervise(count: Callable[[], object], stop_agent: Callable[[], object]) -> None:
+    """Call `count` for each failure, also of a thread or a callback of the running loop. Call `stop_agent` for a fatal one."""
+    loop, supervisor = asyncio.get_running_loop(), _supervisor.get()
+    supervisor.count, supervisor.stop_agent = count, stop_agent
+    loop.set_exception_handler(_on_loop_error)
+
+    def on_thread_error(failure: threading.ExceptHookArgs) -> None:
+        # The loop may be closed while the process ends.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(report_failure, "thread failed", failure.exc_value or failure.exc_type())
+
+    threading.excepthook = on_thread_error
+
+
+def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    if (error := context.get("exception")) is None:
+        loop.default_exception_handler(context)
+    else:
+        # The rest of the message describes an object, and would make each failure look different.
+        report_failure(re.split(r"[<(]", context["message"])[0].strip(), error)
+
+
+def report_failure(event: str, error: BaseException) -> None:
+    """Count an unexpected exception, and log it with its traceback. `event` is one of a limited number of texts."""
+    supervisor = _supervisor.get()
+    supervisor.count()
+    key, now = (event, type(error)), runtime.monotonic()
+    if key not in supervisor.logged_at or now - supervisor.logged_at[key] >= _REPEATED_FAILURE_SECONDS:
+        supervisor.logged_at[key] = now
+        _log.error("internal error, please report it: %s", event, exc_info=error)
+
+
+class Guard:
+    """Context manager that reports an unexpected exception as `event`, and suppresses it. `reason` then describes it."""
+
+    def __init__(self, event: str) -> None:
+        self._event = event
+        self.reason = ""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if error is None or not (isinstance(error, Exception) or _is_foreign_cancellation(error)):
+            return False
+        report_failure(self._event, error)
+        # The text may contain a URL with a password, or characters that cannot be encoded.
+        text = re.sub(r"://\S*@", "://", f"{type(error).__name__}: {error}")
+        self.reason = text[:_MAX_REASON_LENGTH].encode(errors="replace").decode()
+        return True
+
+
+def _is_foreign_cancellation(error: BaseException) -> bool:
+    """Return whether the current task has awaited something that was cancelled, and was not cancelled itself."""
+    task = asyncio.current_task() if isinstance(error, asyncio.CancelledError) else None
+    return task is not None and not task.cancelling()
+
+
+async def keep_running(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
+    """Run `work` until it returns. After an unexpected exception, report that and start it again."""
+    while True:
+        with Guard(f"task {_get_name(work)} failed, will restart"):
+            await work(*args, **kwargs)
+            return
+        await asyncio.sleep(RESTART_SECONDS)
+
+
+async def stop_agent_on_failure(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
+    """Run `work`. After an unexpected exception, report that and stop the agent."""
+    with Guard(f"task {_get_name(work)} failed, the agent stops"):
+        await work(*args, **kwargs)
+        return
+    _supervisor.get().stop_agent()
+
+
+def _get_name(work: object) -> str:
+    return getattr(work, "__qualname__", type(work).__name__)
+
+
+def start_task(
+    work: Coroutine[Any, Any, T], *, expected: Errors = (), name: str | None = None, context: Context | None = None
+) -> asyncio.Task[T]:
+    """Run `work` in a task, to which the caller must keep a reference. Report its exception, unless that is `expected`.
+
+    Code that awaits the task gets the exception in both cases.
+    """
+    task = asyncio.get_running_loop().create_task(work, name=name, context=context)
+    task.add_done_callback(partial(_check_outcome, expected=expected) if expected else _check_outcome)
+    return task
+
+
+def _check_outcome(task: asyncio.Task[Any], expected: Errors = ()) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, expected):
+        report_failure(f"task {_get_name(task.get_coro())} failed", error)
+
+
+def cancel_task(task: asyncio.Task[Any] | None) -> None:
+    """Cancel a task, if there is one. Use this instead of `task.cancel()` if the task can reach an object that stores it.
+
+    A cancelled task stores its exception, which refers to all its frames and so to that object: a reference cycle.
+    """
+    if task is not None:
+        task.cancel()
+        task.add_done_callback(_drop_cancellation)
+
+
+def _drop_cancellation(task: asyncio.Task[Any]) -> None:
+    if task.cancelled():
+        # A task hands its exception to the first caller, and creates new ones for the others.
+        with suppress(asyncio.CancelledError):
+            task.result()
+
+
+class BackgroundTasks:
+    """Set of running tasks. It holds a reference to each, because the event loop alone would let them be collected."""
+
+    def __init__(self) -> None:
+        self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def spawn(self, work: Coroutine[Any, Any, Any], *, expected: Errors = ()) -> asyncio.Task[Any]:
+        """Run `work` until it ends or `cancel_all` cancels it. Report its exception, unless that is `expected`."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(partial(self._on_done, expected=expected) if expected else self._on_done)
+        return task
+
+    def _on_done(self, task: asyncio.Task[Any], expected: Errors = ()) -> None:
+        self._tasks.pop(task, None)
+        _check_outcome(task, expected)
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        """Adopt a task that `start_task` has started."""
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.discard)
+
+    async def wait(self, timeout: float) -> None:
+        """Wait until all tasks have ended, but at most `timeout` seconds."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout)
+
+    async def cancel_all(self) -> None:
+        """Cancel all tasks except the calling one, and wait until they have ended."""
+        tasks = [task for task in self._tasks if task is not asyncio.current_task()]
+        for task in tasks:
+            cancel_task(task)
+        await asyncio.gather(*tasks, return_exceptions=True)

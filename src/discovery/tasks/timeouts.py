@@ -1,0 +1,57 @@
+"""Ways to end a wait early: when a client is too slow, or when an event occurs."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from . import runtime
+
+
+class MinimumRate:
+    """Limit for the time that a download waits for its client, so that a slow one cannot keep an old state in memory for ever."""
+
+    BYTES_PER_SECOND: Final = 64 * 1024
+    GRACE_SECONDS = 120.0
+    """Time by which the client may lag behind that rate."""
+
+    def __init__(self) -> None:
+        self._allowed_seconds = self.GRACE_SECONDS
+
+    async def wait(self, sending: Awaitable[None], size: int) -> bool:
+        """Wait until `size` bytes are sent. Cancel that and return False if the client is too slow."""
+        seconds = self._allowed_seconds + size / self.BYTES_PER_SECOND
+        deadline, timeout = runtime.monotonic() + seconds, asyncio.timeout(seconds)
+        try:
+            async with timeout:
+                await sending
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            return False
+        self._allowed_seconds = deadline - runtime.monotonic()
+        return True
+
+
+@asynccontextmanager
+async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], None]]) -> AsyncIterator[None]:
+    """Cancel the work in this context when an event occurs, and continue after the context.
+
+    `subscribe` takes a function to call at the event, and returns one that ends the subscription.
+    """
+    timeout = asyncio.timeout(None)
+
+    def interrupt() -> None:
+        if not timeout.expired():
+            timeout.reschedule(0)
+
+    try:
+        async with timeout:
+            unsubscribe = subscribe(interrupt)
+            try:
+                yield
+            finally:
+                unsubscribe()
+    except TimeoutError:
+        if not timeout.expired():
+            raise
