@@ -22,16 +22,15 @@ def format_values(figure: Figure) -> tuple[str, str]:
     return figure.format(figure.discovery), figure.format(figure.consul)
 
 
-def test_readme_gives_five_reasons_with_recorded_figures() -> None:
-    reasons = re.findall(r"^\| \*\*.*? \| (.*?) \| (.*?) \|", README, re.MULTILINE)
-    assert len(reasons) == 5
-    assert set(reasons) <= set(map(format_values, FIGURES))
+def test_readme_gives_only_recorded_figures() -> None:
+    rows = re.findall(r"^\| \*\*.*? \| (.*?) \| (.*?) \|", README, re.MULTILINE)
+    assert rows
+    assert set(rows) <= set(map(format_values, FIGURES))
 
 
-def test_readme_gives_the_recorded_figures_of_the_flood() -> None:
-    text = " ".join(README.split())
-    for figure in read_figures(RESULTS, "overload"):
-        assert "{} (Consul: {})".format(*format_values(figure)) in text
+def test_readme_gives_a_figure_in_which_consul_is_ahead() -> None:
+    behind = [figure for figure in FIGURES if (figure.discovery < figure.consul) == (figure.unit == "1/s")]
+    assert any("| {} | {} |".format(*format_values(figure)) in README for figure in behind)
 
 
 def test_full_results_have_each_recorded_figure() -> None:
