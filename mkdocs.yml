@@ -36,7 +36,6 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 exclude_docs: configuration-keys.yml
 hooks:
-  - scripts/support/docs_hooks/configuration_reference.py
   - scripts/support/docs_hooks/entry_reference.py
   - scripts/support/docs_hooks/http_reference.py
   - scripts/support/docs_hooks/repository_files.py

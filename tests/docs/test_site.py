@@ -1,4 +1,4 @@
-"""The documentation site. Its build fails for a broken link, a page outside the navigation, and a key without a description."""
+"""The documentation site. Its build fails for a broken link, and for a page outside the navigation."""
 
 import html
 import json
@@ -40,6 +40,12 @@ def read_rows(page: Path) -> dict[str, list[str]]:
 def test_navigation_lists_every_page() -> None:
     listed = set(re.findall(r"[\w-]+\.md", (ROOT / "mkdocs.yml").read_text()))
     assert {page.name for page in DOCS.rglob("*.md")} - listed == set()
+
+
+def test_stored_configuration_reference_is_current() -> None:
+    command = [sys.executable, "scripts/support/configuration_reference.py", "--check"]
+    check = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert check.returncode == 0, check.stderr
 
 
 def test_configuration_reference_lists_every_key(site: Path) -> None:
