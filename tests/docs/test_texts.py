@@ -1,0 +1,107 @@
+"""Pages, docstrings and comments name only files and headings that exist, and use ordinary words."""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from .pages import DOCS, ROOT
+
+_FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
+_FILES = [
+    path
+    for folder in _FOLDERS
+    for path in sorted((ROOT / folder).rglob("*"))
+    if not {"__pycache__", "node_modules"} & set(path.relative_to(ROOT).parts)
+]
+_PAGES = [*ROOT.glob("*.md"), *(path for path in _FILES if path.suffix == ".md")]
+_SOURCES = [path for path in _FILES if path.suffix == ".py" and path.is_relative_to(ROOT / "src")]
+_PACKAGES = "|".join(path.name for path in (ROOT / "src/discovery").iterdir() if (path / "__init__.py").exists())
+
+_MODULE_PATH = re.compile(r"`((?:[\w-]+/)*\w+\.py)`")
+_FOLDER_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:\w+/)*)`")
+_SCRIPT_PATH = re.compile(r"`(scripts/[\w/-]+)[` ]")
+_DOTTED_NAME = re.compile(rf"`((?:{_PACKAGES})(?:\.[a-z_]+)+)(?:\.[A-Z]\w*)*`")
+_PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w-]+\.md)(?:#([\w-]+))?")
+_LINK = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
+_UNUSUAL_WORDS = re.compile(r"\b(?:the\s+present|at\s+present|also\s+if|for\s+ever)\b", re.IGNORECASE)
+_GENERATED_PAGES = DOCS / "http"
+
+
+@cache
+def list_path_endings() -> set[str]:
+    """Return each path with all its shorter endings, such as `raft/core.py` and `core.py`. Texts may use any of them."""
+    paths = (path.relative_to(ROOT).parts for path in _FILES)
+    return {*_FOLDERS, *("/".join(parts[start:]) for parts in paths for start in range(len(parts)))}
+
+
+@cache
+def list_anchors(page: Path) -> set[str]:
+    text = re.sub(r"(?ms)^ *```.*?^ *```$", "", page.read_text())
+    headings = (re.sub(r"\]\(.*?\)", "", heading) for heading in re.findall(r"(?m)^#+ (.*)", text))
+    return {re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-")) for heading in headings}
+
+
+def is_module_or_member(name: str) -> bool:
+    """Return whether `name`, such as `raft.core`, is a module, or a module followed by a word that occurs in that module."""
+    path = name.replace(".", "/")
+    if {path, f"{path}.py"} & list_path_endings():
+        return True
+    module, _, member = path.rpartition("/")
+    files = (file for file in _SOURCES if file.as_posix().endswith((f"/{module}.py", f"/{module}/__init__.py")))
+    return any(re.search(rf"\b{member}\b", file.read_text()) for file in files)
+
+
+def list_missing_code(text: str) -> Iterator[str]:
+    """Yield the modules, folders and scripts that `text` names, and that do not exist."""
+    for pattern in (_MODULE_PATH, _FOLDER_PATH, _SCRIPT_PATH):
+        yield from (path for path in pattern.findall(text) if path.rstrip("/") not in list_path_endings())
+    # With one dot, a name such as `acl.enabled` is usually a key of the configuration.
+    yield from (name for name in _DOTTED_NAME.findall(text) if name.count(".") > 1 and not is_key_or_module(name))
+
+
+def is_key_or_module(name: str) -> bool:
+    return f"`{name}`" in (DOCS / "configuration.md").read_text() or is_module_or_member(name)
+
+
+def list_missing_pages(text: str, page: Path | None = None) -> Iterator[str]:
+    """Yield the pages and anchors that `text` names, and that do not exist. With `page`, also examine its links."""
+    targets = [(DOCS / name, anchor) for name, anchor in _PAGE_PATH.findall(text)]
+    if page is not None:
+        targets += [((page.parent / path).resolve() if path else page, anchor) for path, anchor in _LINK.findall(text)]
+    for target, anchor in targets:
+        if target.parent != _GENERATED_PAGES and not (target.exists() and (not anchor or anchor in list_anchors(target))):
+            yield f"{target.name}#{anchor}".removesuffix("#")
+
+
+def test_texts_name_only_code_that_exists() -> None:
+    # The changelog describes earlier releases, with the names that they had.
+    files = [file for file in (*_PAGES, *_SOURCES) if file.name != "CHANGELOG.md"]
+    assert [f"{file.relative_to(ROOT)}: {name}" for file in files for name in list_missing_code(file.read_text())] == []
+
+
+def test_texts_name_only_pages_and_anchors_that_exist() -> None:
+    assert [
+        f"{file.relative_to(ROOT)}: {name}"
+        for file in (*_PAGES, *_SOURCES)
+        for name in list_missing_pages(file.read_text(), file if file.suffix == ".md" else None)
+    ] == []
+
+
+def test_texts_use_ordinary_words() -> None:
+    """Write "the current", "currently", "even if" or "including when", and "forever"."""
+    files = (*_PAGES, *_SOURCES)
+    assert [f"{file.relative_to(ROOT)}: {words}" for file in files for words in _UNUSUAL_WORDS.findall(file.read_text())] == []
+
+
+@pytest.mark.parametrize("name", ["raft/missing.py", "server/missing/", "scripts/missing", "server.leader.missing_module"])
+def test_name_of_missing_code_is_found(name: str) -> None:
+    assert list(list_missing_code(f"See `{name}`, `raft/core.py` and `server.leader.autopilot`.")) == [name]
+
+
+@pytest.mark.parametrize("name", ["missing.md", "architecture.md#missing"])
+def test_name_of_missing_page_is_found(name: str) -> None:
+    assert list(list_missing_pages(f"See docs/{name} and docs/architecture.md#features.")) == [name]
+    assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "index.md")) == [name]
