@@ -21,12 +21,14 @@ _SOURCES = [path for path in _FILES if path.suffix == ".py" and path.is_relative
 _PACKAGES = "|".join(path.name for path in (ROOT / "src/discovery").iterdir() if (path / "__init__.py").exists())
 
 _MODULE_PATH = re.compile(r"`((?:[\w-]+/)*\w+\.py)`")
-_FOLDER_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:\w+/)*)`")
+_FOLDER_PATH = re.compile(rf"`((?:{_PACKAGES}|src|tests|scripts|benchmarks)/(?:[a-z0-9_]+/)*)`")
 _SCRIPT_PATH = re.compile(r"`(scripts/[\w/-]+)[` ]")
 _DOTTED_NAME = re.compile(rf"`((?:{_PACKAGES})(?:\.[a-z_]+)+)(?:\.[A-Z]\w*)*`")
 _PAGE_PATH = re.compile(r"(?<![\w./-])docs/([\w-]+\.md)(?:#([\w-]+))?")
 _LINK = re.compile(r"\]\(([\w./-]*)(?:#([\w-]+))?\)")
 _UNUSUAL_WORDS = re.compile(r"\b(?:the\s+present|at\s+present|also\s+if|for\s+ever)\b", re.IGNORECASE)
+_EXAMPLES = {"app.py", "commands/auth_method.py"}
+"""Names of files that a reader might write."""
 _GENERATED_PAGES = DOCS / "http"
 
 
@@ -34,7 +36,7 @@ _GENERATED_PAGES = DOCS / "http"
 def list_path_endings() -> set[str]:
     """Return each path with all its shorter endings, such as `raft/core.py` and `core.py`. Texts may use any of them."""
     paths = (path.relative_to(ROOT).parts for path in _FILES)
-    return {*_FOLDERS, *("/".join(parts[start:]) for parts in paths for start in range(len(parts)))}
+    return {*_FOLDERS, *_EXAMPLES, *("/".join(parts[start:]) for parts in paths for start in range(len(parts)))}
 
 
 @cache
@@ -58,8 +60,10 @@ def list_missing_code(text: str) -> Iterator[str]:
     """Yield the modules, folders and scripts that `text` names, and that do not exist."""
     for pattern in (_MODULE_PATH, _FOLDER_PATH, _SCRIPT_PATH):
         yield from (path for path in pattern.findall(text) if path.rstrip("/") not in list_path_endings())
-    # With one dot, a name such as `acl.enabled` is usually a key of the configuration.
-    yield from (name for name in _DOTTED_NAME.findall(text) if name.count(".") > 1 and not is_key_or_module(name))
+    for name in _DOTTED_NAME.findall(text):
+        # A name with one dot, such as `acl.enabled`, is usually a key of the configuration. Metrics and files begin with "raft".
+        if name.count(".") > 1 and not name.startswith("raft.") and not is_key_or_module(name):
+            yield name
 
 
 def is_key_or_module(name: str) -> bool:
