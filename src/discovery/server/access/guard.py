@@ -198,6 +198,8 @@ async def _filter_once(
         return replace(filtered, **{shared.field: copy(getattr(filtered, shared.field))}), shared.create_variant()
 
     query = identify_query(call.request)
+    # `Identity.sharing_key` also contains the index of the token's last change, so tokens with equal permissions would often not
+    # share the list. That index does not affect the rows, and `Guard.execute` applies it to each reply after the filter.
     key = ("visible", call.identity.authorizer.key, call.identity.is_anonymous, query)
     size = len(getattr(reply, shared.field)) * ROW_BYTES
     visible = await shared.compute_once(key, compute, lambda value: len(query) + (size if value else 0))
